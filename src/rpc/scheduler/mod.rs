@@ -110,6 +110,10 @@ impl Scheduler {
         }
     }
 
+    pub fn spent(&self) -> u64 {
+        self.spent
+    }
+
     /// Counts work of this turn that the scheduler has not measured.
     pub fn charge(&mut self, cost: u64) {
         self.spent += cost;

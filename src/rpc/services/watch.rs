@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::collections::hash_map::IntoValues;
 use std::hash::BuildHasher;
 use std::rc::Rc;
 
@@ -43,6 +44,11 @@ const NO_WATCHER: i64 = -1;
 
 /// The cost (`store::cost`) of checking that a watcher is synced.
 const WATCHER_CHECK_COST: u64 = 20;
+const CANCEL_COST: u64 = 300;
+/// More than a turn can create, so that the watchers of ended streams do not pile up.
+const CANCELS_PER_TURN: u64 = 2 * limits::TURN_COST / limits::CALL_COST;
+/// The periodic progress notifications of a turn end with the stream that reaches this many watchers.
+const NOTIFIED_PER_TURN: usize = 5_000;
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -149,6 +155,8 @@ pub(crate) struct Service {
     pub is_behind: bool,
     /// The reads of past events that other threads are running for unsynced watchers, at most one per stream.
     backlogs: Backlogs,
+    /// The watchers of ended streams that are not cancelled yet.
+    ended: Vec<IntoValues<i64, Watching>>,
 }
 
 impl Service {
@@ -158,6 +166,7 @@ impl Service {
             progress: BTreeMap::new(),
             is_behind: false,
             backlogs: Backlogs::new(),
+            ended: Vec::new(),
         }
     }
 }
@@ -294,6 +303,7 @@ impl Core {
         &mut self,
         connections: &mut Connections,
     ) -> Result<(), Corruption> {
+        self.cancel_ended_watchers(CANCELS_PER_TURN);
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =
@@ -325,7 +335,7 @@ impl Core {
         self.watch.is_behind =
             self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
         // Other results may be ready too, and only one was taken.
-        self.watch.is_behind |= has_read;
+        self.watch.is_behind |= has_read || !self.watch.ended.is_empty();
         let StreamSink { woken, sent, long, ordered, .. } = sink;
         // The sink could only collect these jobs, because the hub's reader borrowed the node.
         for (key, (worker, mut backlog)) in ordered {
@@ -365,7 +375,9 @@ impl Core {
         let began = self.metrics.clock();
         // The notifications carry `notified`, so that they are never ahead of the events.
         let header = self.header(self.watch.hub.notified());
+        let mut watchers = 0;
         while let Some(entry) = self.watch.progress.first_entry()
+            && watchers < NOTIFIED_PER_TURN
             && entry.key().0 <= now_ms
         {
             let (due_ms, key) = *entry.key();
@@ -385,6 +397,7 @@ impl Core {
             if call.long.is_some() || is_unread {
                 continue;
             }
+            watchers += 1 + call.watchers.len();
             let mut quiet = Vec::new();
             for (id, watching) in &call.watchers {
                 let Some(slot) = watching.slot.filter(|_| watching.progress_notify) else {
@@ -403,12 +416,29 @@ impl Core {
         self.metrics.observe_since(Timing::WatchProgress, began);
     }
 
-    /// Cancels the watchers of a stream that has ended.
+    /// Cancels the watchers of a stream that has ended, or leaves them to the next turns.
     pub(crate) fn end_watches(&mut self, key: StreamKey, call: WatchCall) {
-        for slot in call.watchers.into_values().filter_map(|watching| watching.slot) {
-            self.watch.hub.cancel(slot);
-        }
         self.watch.progress.remove(&(call.due_ms, key));
+        self.watch.ended.push(call.watchers.into_values());
+        self.cancel_ended_watchers(1);
+    }
+
+    /// Cancels watchers of ended streams, until half of the turn's budget is spent, and at least `count_min` of them.
+    fn cancel_ended_watchers(&mut self, count_min: u64) {
+        let mut cancelled = 0;
+        while let Some(watchers) = self.watch.ended.last_mut() {
+            let Some(watching) = watchers.next() else {
+                self.watch.ended.pop();
+                continue;
+            };
+            watching.slot.into_iter().for_each(|slot| self.watch.hub.cancel(slot));
+            self.scheduler.charge(CANCEL_COST);
+            cancelled += 1;
+            if cancelled >= count_min && self.scheduler.spent() >= limits::TURN_COST / 2 {
+                self.watch.is_behind = true;
+                return;
+            }
+        }
     }
 }
 
@@ -464,10 +494,10 @@ impl StreamSink<'_> {
 impl Sink<StreamKey> for StreamSink<'_> {
     fn ready(&mut self, stream: StreamKey) -> bool {
         let Some((connection, stream)) = self.connections.stream(stream) else { return false };
-        let is_busy = |call: &Call| matches!(call, Call::Watch(call) if call.long.is_some());
+        let is_free = |call: &Call| !matches!(call, Call::Watch(call) if call.long.is_some());
         // Nothing is queued for a stream that is not ready. Its watchers become unsynced, and catch up from the
         // history.
-        connection.free_capacity(stream) > 0 && !connection.calls.get(&stream).is_some_and(is_busy)
+        connection.free_capacity(stream) > 0 && connection.calls.get(&stream).is_some_and(is_free)
     }
 
     fn events(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]]) {

@@ -154,15 +154,13 @@ fn begin_message(header: &Header, watch_id: i64) -> Message {
 impl Connection {
     /// Sends a message on a watch stream. If a large response is in progress, the message waits behind it.
     pub fn send_to_watch(&mut self, stream: StreamId, message: Message) -> Tag {
-        let mut tag = Tag::NONE;
-        if let Some(Call::Watch(call)) = self.calls.get_mut(&stream) {
-            tag = call.tag;
-            if let Some(long) = &mut call.long {
-                long.hold(message);
-                return tag;
-            }
+        // The watchers of an ended stream may outlast it by a few turns.
+        let Some(Call::Watch(call)) = self.calls.get_mut(&stream) else { return Tag::NONE };
+        let tag = call.tag;
+        match &mut call.long {
+            Some(long) => long.hold(message),
+            None => self.send_message(stream, message),
         }
-        self.send_message(stream, message);
         tag
     }
 }

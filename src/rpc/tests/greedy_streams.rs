@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::fixture::frame;
-use super::flood::{Flood, GRANT, RANGE, get};
+use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use crate::grpc;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -110,4 +110,33 @@ fn requests_of_a_stream_wait_while_its_responses_are_not_read() {
         let responses = flood.peers[0].answers[&stream].messages::<()>();
         assert_eq!(responses.len(), sent);
     }
+}
+
+#[test]
+fn watchers_of_an_ended_stream_are_cancelled_over_several_turns() {
+    let mut flood = Flood::new(1);
+    let stream = flood.stream(0, WATCH);
+    flood.repeat(stream, &create("a".into()), 50_000);
+    flood.expect_turns_until(|it| it.watchers() == 50_000);
+    // The error for a malformed message ends the stream.
+    flood.peers[0].send(&mut flood.fixture, &frame(0, 0, stream.1, &[0, 0, 0, 0, 1, 0xff]));
+    flood.turn();
+    flood.time(0, PUT, &put("a", vec![]));
+    assert!((1..50_000).contains(&flood.watchers()), "{}", flood.watchers());
+    flood.expect_turns_until(|it| it.watchers() == 0);
+    assert_eq!(flood.responses(stream).len(), 50_000);
+}
+
+#[test]
+fn periodic_progress_notifications_are_spread_over_turns() {
+    let mut flood = Flood::new(1);
+    let create =
+        WatchCreateRequest { key: "a".into(), progress_notify: true, ..Default::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let streams = [(); 20].map(|()| flood.stream(0, WATCH));
+    streams.iter().for_each(|stream| flood.repeat(*stream, &create, 1_000));
+    flood.expect_turns_until(|it| it.watchers() == 20_000);
+    flood.fixture.now_ms += 600_000;
+    let is_notified = |it: &Flood| streams.iter().all(|at| it.responses(*at).len() == 2_000);
+    assert!(flood.expect_turns_until(is_notified) >= 4);
 }
