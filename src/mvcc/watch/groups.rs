@@ -1,8 +1,7 @@
 //! Finds the watchers of a key. Watchers of the same range form a group, and groups are looked up by an event's key.
 //!
 //! There are three kinds of ranges, to match how clients watch: a single key (one hash lookup), a prefix (one hash
-//! lookup per watched prefix length), and any other range (a sorted array with the running maximum of the ends, rebuilt
-//! after a change).
+//! lookup per watched prefix length), and any other range ([`Intervals`]).
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault};
@@ -13,6 +12,7 @@ use rustc_hash::FxHasher;
 use slab::Slab;
 use smallvec::SmallVec;
 
+use super::intervals::{Intervals, Ranges};
 use crate::proto::prefix_end;
 
 /// A watched key, boxed so that it takes no more memory than its length.
@@ -57,6 +57,10 @@ impl KeyRange {
         }
     }
 
+    fn end(&self) -> Option<&[u8]> {
+        if let KeyRange::Between(_, end) = self { Some(end) } else { None }
+    }
+
     fn start(&self) -> &[u8] {
         match self {
             KeyRange::Single(start) | KeyRange::Between(start, _) | KeyRange::From(start) => start,
@@ -85,29 +89,31 @@ pub struct Group {
     watchers: u32,
 }
 
-/// An index for finding the watched key ranges that contain a key. It holds the ranges that are neither single keys nor
-/// prefixes, sorted by start key. `reach[i]` lets a search stop early: it is the greatest end key of the ranges up to
-/// index `i`, or `None` if one of them is unbounded.
-#[derive(Default)]
-struct Ordered {
-    stale: bool,
-    entries: Vec<(Key, Option<Key>, GroupId)>,
-    reach: Vec<Option<Key>>,
-}
-
 #[derive(Default)]
 pub struct Groups {
     groups: Slab<Group>,
-    /// A hash table that finds the group of watchers of a key range. It hashes the range's start key and its kind
-    /// (single key, prefix or other). An entry is only a group ID and takes a few bytes; the keys stay in `groups`.
+    /// A hash table that finds the group of watchers of a key range. An entry
+    /// is only a group ID and takes a few bytes; the keys stay in `groups`.
     table: HashTable<GroupId>,
     /// For each prefix length, the number of distinct prefixes of that length that are watched.
     prefix_lengths: BTreeMap<usize, usize>,
-    ordered: Ordered,
+    others: Intervals,
 }
 
-fn hash(kind: Kind, start: &[u8]) -> u64 {
-    BuildHasherDefault::<FxHasher>::default().hash_one((kind, start))
+/// The end is `None` unless the kind is `Other`.
+fn hash(kind: Kind, start: &[u8], end: Option<&[u8]>) -> u64 {
+    BuildHasherDefault::<FxHasher>::default().hash_one((kind, start, end))
+}
+
+fn hash_of(kind: Kind, range: &KeyRange) -> u64 {
+    hash(kind, range.start(), range.end().filter(|_| kind == Kind::Other))
+}
+
+fn ranges(groups: &Slab<Group>) -> impl Ranges<'_> {
+    move |id: GroupId| {
+        let range = &groups[id.0 as usize].range;
+        (range.start(), range.end())
+    }
 }
 
 impl Groups {
@@ -119,8 +125,7 @@ impl Groups {
     pub fn join(&mut self, range: KeyRange) -> GroupId {
         let kind = range.kind();
         let groups = &self.groups;
-        // Ranges with the same start and different ends have the same hash, so compare the whole range.
-        let found = self.table.find(hash(kind, range.start()), |id| {
+        let found = self.table.find(hash_of(kind, &range), |id| {
             let group = &groups[id.0 as usize];
             group.kind == kind && group.range == range
         });
@@ -157,28 +162,32 @@ impl Groups {
     }
 
     fn insert(&mut self, range: KeyRange, kind: Kind) -> GroupId {
-        let hashed = hash(kind, range.start());
-        match kind {
-            Kind::Single => {}
-            Kind::Prefix => *self.prefix_lengths.entry(range.start().len()).or_default() += 1,
-            Kind::Other => self.ordered.stale = true,
-        }
+        let hashed = hash_of(kind, &range);
+        let len = range.start().len();
         let group = Group { range, kind, members: SmallVec::new(), watchers: 0 };
         let id = GroupId(self.groups.insert(group) as u32);
+        match kind {
+            Kind::Single => {}
+            Kind::Prefix => *self.prefix_lengths.entry(len).or_default() += 1,
+            Kind::Other => self.others.insert(id, &ranges(&self.groups)),
+        }
         let groups = &self.groups;
         self.table.insert_unique(hashed, id, |id| {
             let group = &groups[id.0 as usize];
-            hash(group.kind, group.range.start())
+            hash_of(group.kind, &group.range)
         });
         id
     }
 
     fn remove(&mut self, id: GroupId) {
+        if self.get(id).kind == Kind::Other {
+            self.others.remove(id, &ranges(&self.groups));
+        }
         let Group { range, kind, .. } = self.groups.remove(id.0 as usize);
-        let entry = self.table.find_entry(hash(kind, range.start()), |other| *other == id);
+        let entry = self.table.find_entry(hash_of(kind, &range), |other| *other == id);
         entry.expect("every group is in the table").remove();
         match kind {
-            Kind::Single => {}
+            Kind::Single | Kind::Other => {}
             Kind::Prefix => {
                 let len = range.start().len();
                 let count =
@@ -188,21 +197,16 @@ impl Groups {
                     self.prefix_lengths.remove(&len);
                 }
             }
-            Kind::Other => self.ordered.stale = true,
         }
     }
 
     /// Appends to `found` each group of watchers whose key range contains `key`.
-    pub fn matching(&mut self, key: &[u8], found: &mut Vec<GroupId>) {
+    pub fn matching(&self, key: &[u8], found: &mut Vec<GroupId>) {
         found.extend(self.find(Kind::Single, key));
         for len in self.prefix_lengths.range(..=key.len()).map(|(len, _)| *len) {
             found.extend(self.find(Kind::Prefix, &key[..len]));
         }
-        // Rebuild on first use, so that creating many watchers sorts the array only once.
-        if self.ordered.stale {
-            self.rebuild();
-        }
-        self.ordered.stab(key, found);
+        self.others.find(key, &ranges(&self.groups), found);
     }
 
     /// Looks up the group of watchers that watch exactly the key `start`, or the prefix `start`, as `kind` selects.
@@ -211,50 +215,7 @@ impl Groups {
             let group = &self.groups[id.0 as usize];
             group.kind == kind && group.range.start() == start
         };
-        self.table.find(hash(kind, start), is_it).copied()
-    }
-
-    fn rebuild(&mut self) {
-        let others = self.groups.iter().filter(|(_, group)| group.kind == Kind::Other);
-        let entries = others.map(|(slot, group)| {
-            let end = match &group.range {
-                KeyRange::Between(_, end) => Some(end.clone()),
-                KeyRange::Single(_) | KeyRange::From(_) => None,
-            };
-            (group.range.start().into(), end, GroupId(slot as u32))
-        });
-        self.ordered = Ordered::new(entries.collect());
-    }
-}
-
-impl Ordered {
-    fn new(mut entries: Vec<(Key, Option<Key>, GroupId)>) -> Ordered {
-        entries.sort_unstable();
-        let mut reach: Vec<Option<Key>> = Vec::with_capacity(entries.len());
-        for (_, end, _) in &entries {
-            let farthest = match (reach.last(), end) {
-                (None, end) => end.clone(),
-                (Some(None), _) | (_, None) => None,
-                (Some(Some(before)), Some(end)) => Some(before.max(end).clone()),
-            };
-            reach.push(farthest);
-        }
-        Ordered { stale: false, entries, reach }
-    }
-
-    fn stab(&self, key: &[u8], found: &mut Vec<GroupId>) {
-        let behind = |end: &Option<Key>| end.as_ref().is_none_or(|end| key < end.as_ref());
-        let started = self.entries.partition_point(|(start, _, _)| start.as_ref() <= key);
-        for index in (0..started).rev() {
-            // No range up to this index extends beyond the key.
-            if !behind(&self.reach[index]) {
-                break;
-            }
-            let (_, end, id) = &self.entries[index];
-            if behind(end) {
-                found.push(*id);
-            }
-        }
+        self.table.find(hash(kind, start, None), is_it).copied()
     }
 }
 

@@ -19,6 +19,7 @@ mod catch_up;
 mod catch_up_job;
 mod events;
 mod groups;
+mod intervals;
 mod large_response;
 mod live_delivery;
 #[cfg(test)]
