@@ -50,6 +50,11 @@ pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
 pub const CALL_COST: u64 = 2_000;
 /// Once the reads and streams of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
 pub const TURN_COST: u64 = 3_000_000;
+/// A connection with at most this many open calls counts as modest.
+pub const FEW_CALLS: usize = 32;
+/// Once the input before a turn has cost this much, only modest connections are read. At the second limit, none is.
+pub const BUSY_INPUT_COST_MAX: u64 = 2 * TURN_COST;
+pub const INPUT_COST_MAX: u64 = 3 * TURN_COST;
 /// The scheduler serves one flow up to this cost before it turns to the next. It equals 250 times [`CALL_COST`].
 pub const QUANTUM_COST: u64 = 500_000;
 /// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is
@@ -193,8 +198,8 @@ pub const WATCH_SLICE_EVENTS: usize = 1_024;
 /// megabyte, which takes this long to send at about 10 kB/s.
 pub const STALL_TIMEOUT_MS: u64 = 120_000;
 
-/// Maximum number of linearizable reads that wait for a read index. Further reads fail with `too many requests`. Chosen
-/// so that one core can serve them all in a quarter of a second.
+/// Maximum number of linearizable reads that wait for a read index. Further reads fail with `too many requests`, those
+/// of modest connections at twice this number. Chosen so that one core can serve them all in a quarter of a second.
 pub const PENDING_READS_MAX: usize = 100_000;
 
 /// The number of reads that one event-loop iteration resumes after their store pages have been loaded from disk. Chosen

@@ -78,7 +78,9 @@ pub struct Reads {
 
 impl Reads {
     pub fn push(&mut self, read: Read) -> Result<(), RpcError> {
-        if self.len() >= limits::PENDING_READS_MAX {
+        // A flood must not make the reads of others fail, nor health checks.
+        let is_modest = read.caller().is_none_or(|it| it.is_one_of_few);
+        if self.len() >= limits::PENDING_READS_MAX * (1 + usize::from(is_modest)) {
             return Err(error::TOO_MANY_REQUESTS);
         }
         // The read must not join a request that is already in flight: that read index may be older than a write that
@@ -90,6 +92,10 @@ impl Reads {
     fn len(&self) -> usize {
         let asked: usize = self.asked.iter().map(|(_, reads)| reads.len()).sum();
         self.new.len() + asked + self.lost.len()
+    }
+
+    pub fn is_half_full(&self) -> bool {
+        self.len() >= limits::PENDING_READS_MAX / 2
     }
 
     pub fn is_empty(&self) -> bool {

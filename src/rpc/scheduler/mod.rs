@@ -69,6 +69,8 @@ pub(crate) struct Scheduler {
     large_bytes: Option<usize>,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
+    /// The cost of receiving the input since the last turn.
+    pub received: u64,
     pub window: WriteWindow,
 }
 
@@ -281,7 +283,7 @@ impl Core {
         self.unblock(connections);
         self.scheduler.offer_streams();
         self.run_queue(connections, Class::Read);
-        self.scheduler.spent = 0;
+        (self.scheduler.spent, self.scheduler.received) = (0, 0);
     }
 
     /// Returns the flows whose obstacle is gone to their queues.

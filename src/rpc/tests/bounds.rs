@@ -177,8 +177,10 @@ fn linearizable_reads_over_the_limit_are_rejected() {
         peers.push(peer);
     }
     let mut late = fixture.connect();
+    let few = [(); limits::FEW_CALLS].map(|()| late.call(&mut fixture, RANGE, &all()));
     let stream = late.call(&mut fixture, RANGE, &all());
     late.take(&mut fixture);
+    assert!(few.iter().all(|it| late.status(*it).0.is_none()));
     assert_eq!(late.status(stream), TOO_MANY);
     let txn = TxnRequest { success: vec![read_of("a")], ..Default::default() };
     let others = [
@@ -566,6 +568,7 @@ fn postponed_calls_of_a_slow_client_resume_gradually_unless_cancelled() {
     assert_eq!(waiting(&mut fixture, &peer), 1);
     let page = RangeRequest { serializable: true, ..page };
     let mut streams: Vec<u32> = (0..5_000).map(|_| peer.call(&mut fixture, RANGE, &page)).collect();
+    fixture.turn();
     assert_eq!(waiting(&mut fixture, &peer), 5_001);
     peer.take(&mut fixture);
     assert!(fixture.server.wants_read(peer.id));

@@ -1,6 +1,6 @@
 //! Floods of small requests that cause much work. No turn may be long, and a modest client must hardly wait.
 
-use super::fixture::{REQUEST_TIMEOUT_MS, frame};
+use super::fixture::{Fixture, REQUEST_TIMEOUT_MS, frame};
 use super::flood::{DELETE, Flood, GRANT, PUT, RANGE, REVOKE, TXN, get, op, put};
 use crate::node::{MemoryBudget, Node};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -213,6 +213,8 @@ fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
         if flood.fixture.server.wants_read(flood.peers[n % 10].id) {
             flood.call(n % 10, PUT, &put("large", vec![0; 10_000]));
         }
+        // The limit on the input before a turn would stop these calls earlier.
+        flood.fixture.server.core.scheduler.received = 0;
     }
     let waiting = flood.fixture.server.connections.large_messages.bytes();
     assert!((12 << 20..13 << 20).contains(&waiting), "{waiting}");
@@ -341,4 +343,30 @@ fn top_and_metrics_show_who_waits_for_what() {
     let [row] = &flood.peers[2].answers[&1].message::<Top>().waiting[..] else { panic!() };
     assert_eq!((&*row.client.clone().unwrap().certificate, &*row.resource), ("greedy", "cpu"));
     assert_eq!((row.calls, row.longest_ms), (calls as u64, 4));
+}
+
+#[test]
+fn input_of_a_turn_is_limited_and_modest_connections_are_read_longer() {
+    let mut flood = Flood::new(11);
+    let is_read =
+        |flood: &mut Flood| [0, 10].map(|at| flood.fixture.server.wants_read(flood.peers[at].id));
+    for (calls, expected) in
+        [(2_000, [true, true]), (1_500, [false, true]), (1_500, [false, false])]
+    {
+        (0..calls).for_each(|n| flood.call(n % 10, PUT, &put("a", vec![])));
+        assert_eq!(is_read(&mut flood), expected);
+    }
+    flood.turn();
+    assert_eq!(is_read(&mut flood), [true, true]);
+}
+
+#[test]
+fn busy_connections_are_not_read_while_many_reads_wait_for_their_index() {
+    let mut fixture = Fixture::unready();
+    let mut peers = [(); 21].map(|()| fixture.connect());
+    for n in 0..limits::PENDING_READS_MAX / 2 {
+        peers[n % 20].call(&mut fixture, RANGE, &get("a"));
+    }
+    fixture.turn();
+    assert_eq!([0, 20].map(|at| fixture.server.wants_read(peers[at].id)), [false, true]);
 }

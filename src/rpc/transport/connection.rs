@@ -67,6 +67,8 @@ pub struct Caller {
     /// For a write: its class, and the estimated cost of each of its proposals.
     pub class: Class,
     pub cost: u32,
+    /// Whether its connection had few open calls when it arrived.
+    pub is_one_of_few: bool,
 }
 
 impl Caller {
@@ -362,6 +364,10 @@ impl Connection {
             Protocol::Http1(http1) => http1.wants_input(),
         };
         takes_more && !self.closing && self.flows.takes_input(self.waiting)
+    }
+
+    pub(crate) fn has_few_calls(&self) -> bool {
+        self.waiting <= limits::FEW_CALLS
     }
 
     /// Sets the call state of a stream.

@@ -22,7 +22,7 @@ use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
 use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
-use crate::rpc::{Core, ListenerKind, Server};
+use crate::rpc::{Core, ListenerKind, Server, limits};
 
 /// A timeout that never expires, but can be added to a time without overflow.
 const NEVER_MS: u64 = u64::MAX / 2;
@@ -325,6 +325,7 @@ impl Server {
             _ => return,
         };
         let since_ms = self.core.now_ms;
+        self.core.scheduler.received += limits::CALL_COST;
         self.core.metrics.received(method);
         let tag = self.core.note_request(connection, stream, method, &message);
         let mut caller = Caller {
@@ -337,6 +338,7 @@ impl Server {
             tag,
             class: Class::Other,
             cost: 0,
+            is_one_of_few: connection.calls.len() <= limits::FEW_CALLS,
         };
         // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
         let arrived = connection.large.remove(stream);

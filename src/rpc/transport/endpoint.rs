@@ -10,7 +10,7 @@ use crate::grpc::Code;
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::traffic::client::Client;
-use crate::rpc::{ConnId, Server};
+use crate::rpc::{ConnId, Server, limits};
 
 /// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,12 +71,20 @@ impl Server {
     }
 
     pub fn wants_read(&mut self, id: ConnId) -> bool {
-        self.connections.get(id).is_some_and(|connection| connection.wants_read())
+        let received = self.core.scheduler.received;
+        self.connections.get(id).is_some_and(|connection| {
+            let has_room = match connection.has_few_calls() {
+                true => received < limits::INPUT_COST_MAX,
+                false => received < limits::BUSY_INPUT_COST_MAX && !self.core.reads.is_half_full(),
+            };
+            has_room && connection.wants_read()
+        })
     }
 
     /// Processes bytes that arrived on a connection.
     pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.now_ms = now_ms;
+        self.core.scheduler.received += input.len() as u64;
         self.core.metrics.count(Count::ReceivedBytes, input.len() as u64);
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(input) = connection.sniff(input, &self.core.options.h2) else { return };

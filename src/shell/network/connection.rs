@@ -23,7 +23,9 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::net::Shutdown;
+use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 
 /// A client socket and its connection id in the server.
 #[derive(Debug)]
@@ -125,22 +127,38 @@ impl Connection {
     }
 }
 
+/// Returns the result of `read`, or `None` after a pause. The server is asked again when input arrives, because other
+/// connections may have used up the turn meanwhile.
+async fn unless_paused<T>(
+    clients: &Clients,
+    connection: &Rc<Connection>,
+    read: impl Future<Output = T>,
+) -> Option<T> {
+    let mut read = pin!(read);
+    // A closed connection is never paused: its input has to be drained (see "Closing" above).
+    let result = poll_fn(|context| match connection.is_open() && !clients.wants_read(connection) {
+        true => Poll::Ready(None),
+        false => read.as_mut().poll(context).map(Some),
+    })
+    .await;
+    if result.is_none() {
+        clients.pause(connection);
+        connection.resumed.wait().await;
+    }
+    result
+}
+
 /// Reads a plaintext connection until the client or the server closes it.
 pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
     loop {
-        // A closed connection is never paused: its input has to be drained (see "Closing" above).
-        if connection.is_open() && !clients.wants_read(&connection) {
-            clients.pause(&connection);
-            connection.resumed.wait().await;
-            continue;
-        }
         let read = poll_fn(|context| {
             clients
                 .input
                 .borrow_mut()
                 .poll_fill(|window| connection.socket.poll_read(context, window))
         });
-        match read.await {
+        let Some(read) = unless_paused(&clients, &connection, read).await else { continue };
+        match read {
             // The client may have closed only its sending side, and still wait for responses.
             Ok(data) if data.is_empty() => return clients.half_closed(&connection),
             Ok(data) => {
@@ -163,18 +181,15 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
 pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
     loop {
-        if connection.is_open() && !clients.wants_read(&connection) {
-            clients.pause(&connection);
-            connection.resumed.wait().await;
-            continue;
-        }
         let take = |data| {
             if connection.is_open() {
                 clients.received(&connection, data);
             }
         };
         let ciphertext = &clients.tls.ciphertext;
-        match tls::read(&connection.socket, session, ciphertext, &clients.input, take).await {
+        let read = tls::read(&connection.socket, session, ciphertext, &clients.input, take);
+        let Some(read) = unless_paused(&clients, &connection, read).await else { continue };
+        match read {
             ReadOutcome::Some { filled: true } => futures_lite::future::yield_now().await,
             ReadOutcome::Some { filled: false } => {}
             ReadOutcome::End => return clients.half_closed(&connection),
