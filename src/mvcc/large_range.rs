@@ -125,6 +125,12 @@ impl LargeRange {
         self.stage == Stage::Writing
     }
 
+    /// The memory of the sorted keys, and whether it may still grow.
+    pub(super) fn sort_memory(&self) -> (usize, bool) {
+        let bytes = self.rows.as_ref().map_or(0, Rows::memory_bytes);
+        (bytes, bytes > 0 && !self.is_measured())
+    }
+
     /// Whether the range is sorted by value. Computing the response's length then reads the values, and takes several
     /// times as long.
     pub(super) fn sorts_by_value(&self) -> bool {

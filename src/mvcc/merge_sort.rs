@@ -256,6 +256,13 @@ impl Rows {
         self.merged.len()
     }
 
+    pub fn memory_bytes(&self) -> usize {
+        let of_runs: usize = self.runs.iter().map(|run| size_of_val(&*run.rows)).sum();
+        of_runs
+            + self.open.capacity() * size_of::<Row>()
+            + self.merged.capacity() * size_of::<u32>()
+    }
+
     /// The key at index `at` of the sorted response. `None` if the merge has not reached that index.
     pub fn get(&self, at: usize) -> Option<&Row> {
         let place = *self.merged.get(at)? as usize;

@@ -275,6 +275,15 @@ impl LargeResponse {
         }
     }
 
+    /// The memory of the keys that are being sorted or written in their order, and whether it may still grow.
+    pub(crate) fn sort_memory(&self) -> (usize, bool) {
+        let mut ranges = self.gaps.iter().skip(self.gap).filter_map(|gap| match &gap.what {
+            Deferred::Keys(keys) => Some(&keys.range),
+            _ => None,
+        });
+        ranges.next().map_or((0, false), LargeRange::sort_memory)
+    }
+
     /// Does a dry run of the reads of the next `measure` or `write` call, to find the store pages that must first be
     /// loaded from disk. It covers up to `keys_max` keys and `bytes_max` bytes.
     pub fn try_slice(&self, reader: &Reader<'_>, keys_max: u64, bytes_max: usize) {

@@ -425,6 +425,9 @@ impl Core {
             now_ms
         } else if !scheduler.writes.is_empty() {
             now_ms + u64::from(!self.has_room(Class::Write))
+        } else if scheduler.streams.sorts.has_growing() {
+            // Another list may have freed memory after this one was offered.
+            now_ms + 1
         } else if scheduler.has_blocked() {
             now_ms + limits::CANCELLATION_GRACE_MS
         } else {

@@ -11,6 +11,7 @@ use super::fair_queue::User;
 use super::{Class, FlowId, Scheduler};
 use crate::h2::StreamId;
 use crate::rpc::streaming::SliceStatus;
+use crate::rpc::streaming::sorts::Sorts;
 use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
@@ -20,6 +21,7 @@ pub struct Streams {
     /// For each stream in `flows`, whether it is a large range.
     members: FxHashMap<StreamKey, bool>,
     large_ranges: usize,
+    pub sorts: Sorts,
 }
 
 impl Streams {
@@ -88,6 +90,7 @@ impl Core {
     fn remove_stream(&mut self, key: StreamKey) {
         let streams = &mut self.scheduler.streams;
         streams.large_ranges -= usize::from(streams.members.remove(&key) == Some(true));
+        streams.sorts.remove(key);
         let Some((_, keys)) = streams.flows.get_mut(&key.connection) else { return };
         if let Some(at) = keys.iter().rposition(|it| *it == key) {
             keys.remove(at);

@@ -112,9 +112,14 @@ impl Core {
             self.metrics.handled(caller.method, code);
             return SliceStatus::Finished;
         }
+        let sorts_bytes_max = self.node.memory_budget().client_share(limits::SORTS_BYTES_MAX);
+        if !self.scheduler.streams.sorts.may_continue(key, sorts_bytes_max) {
+            return SliceStatus::Waits;
+        }
         let Some((output, end)) = self.next_slices(&mut call.streamed, capacity) else {
             return SliceStatus::Waits;
         };
+        self.scheduler.streams.sorts.note(key, output.sort_memory);
         let Caller { method, tag, since_ms, .. } = call.caller;
         match &end {
             None => self.note_sent(method, tag, output.bytes),
@@ -183,6 +188,7 @@ impl Producer for RangeProducer {
             if let Some(len) = self.answer.measure(reader, slice_keys)? {
                 output.part(self.begin(len).map_err(Failure::Rpc)?);
             }
+            output.sort_memory = self.answer.sort_memory();
             return Ok(false);
         }
         let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
@@ -193,6 +199,7 @@ impl Producer for RangeProducer {
         let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST);
         output.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
         output.part(out);
+        output.sort_memory = self.answer.sort_memory();
         Ok(is_done)
     }
 

@@ -6,12 +6,14 @@
 //!   works the same way. Backups use the same producers, but have a list of their own.
 //! - [`producer`]: produces the next slices of a response, and chooses the thread for that.
 //! - [`read_job`]: runs a read on another thread.
+//! - [`sorts`]: limits the memory of sorted lists.
 //! - [`stall_timeout`]: resets the stream of a client that has stopped reading.
 
 pub mod large_range;
 pub mod large_watch;
 pub mod producer;
 pub mod read_job;
+pub mod sorts;
 pub mod stall_timeout;
 
 use super::Core;

@@ -63,6 +63,8 @@ pub struct SliceOutput {
     pub messages: u64,
     /// The estimated cost (`store::cost`) of producing this output. A byte costs one unit.
     pub cost: usize,
+    /// The memory of the response's sorted keys after the last step, and whether it may still grow.
+    pub sort_memory: (usize, bool),
 }
 
 impl SliceOutput {

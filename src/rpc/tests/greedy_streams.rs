@@ -5,6 +5,7 @@ use prost::Message;
 use super::fixture::frame;
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use crate::grpc;
+use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest,
@@ -62,6 +63,29 @@ fn more_large_lists_gain_a_certificate_nothing() {
     (0..40).for_each(|_| flood.turn());
     let turns = flood.time(0, RANGE, &list);
     assert!(turns <= 15 && flood.open.len() > 70, "{turns}");
+}
+
+#[test]
+fn sorted_lists_share_one_limit_on_memory_and_all_end() {
+    let mut flood = Flood::new(4);
+    flood.fill(20_000, 0);
+    // The heap is near the budget, so that the limit is 0.8 MiB. Each list needs 0.7 MiB.
+    flood
+        .fixture
+        .server
+        .set_memory_budget(MemoryBudget { limit_bytes: 1 << 27, used_bytes: 1 << 27 });
+    for peer in &mut flood.peers {
+        // INITIAL_WINDOW_SIZE 16 MiB.
+        peer.send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    }
+    let list = RangeRequest { range_end: "key0".into(), sort_order: 2, ..get("key/") };
+    (0..16).for_each(|n| flood.call(n % 4, RANGE, &list));
+    let bytes = |it: &Flood| it.fixture.server.core.scheduler.streams.sorts.bytes();
+    flood.expect_turns_until(|it| {
+        assert!(bytes(it) < 4 << 20, "{}", bytes(it));
+        it.open.is_empty()
+    });
+    assert_eq!(bytes(&flood), 0);
 }
 
 #[test]
