@@ -227,7 +227,8 @@ pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 pub const WATCHERS_MAX: usize = 10_000_000;
 
 /// Maximum number of password operations (hashing, comparing, or signing a token) that wait for a thread. Chosen as
-/// somewhat more than one core can compute at etcd's default bcrypt cost before a client times out.
+/// somewhat more than one core can compute at etcd's default bcrypt cost before a client times out. A client with
+/// few logins for a user is refused only at twice this number.
 pub const PASSWORDS_WAITING_MAX: usize = 1_000;
 /// Maximum number of password operations, such as bcrypt hashing, that run at the same time. Chosen to be less than the
 /// number of threads for blocking work.

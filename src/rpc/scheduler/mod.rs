@@ -9,7 +9,7 @@
 //!
 //! Invariant: a flow with jobs is in exactly one of the lists of [`Scheduler`].
 
-mod fair_queue;
+pub mod fair_queue;
 pub mod flows;
 pub mod job;
 pub mod status;

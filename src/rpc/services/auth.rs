@@ -22,6 +22,8 @@ use crate::rpc::access::{Credentials, Parked, TokenKind};
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
+use crate::rpc::scheduler::fair_queue::{CREDIT_MAX, FairQueue, User};
+use crate::rpc::traffic::client::hash_of_user;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
@@ -45,11 +47,17 @@ enum PasswordUse {
     Token(i64),
 }
 
+/// The share of a client, and the hash of the user that it logs in as.
+type Flow = (User, u64);
+
 /// The slow operations that run on other threads (hashing or comparing a password, signing a JWT), and the calls that
 /// wait for them.
 #[derive(Default)]
 pub struct Passwords {
-    queue: VecDeque<(u64, Op)>,
+    /// The operations of each client for each user name.
+    flows: FxHashMap<Flow, VecDeque<(u64, Op)>>,
+    queue: FairQueue<Flow>,
+    queued: usize,
     waiting: FxHashMap<u64, (Caller, PasswordUse)>,
     last_number: u64,
     in_flight: usize,
@@ -62,24 +70,55 @@ impl Passwords {
 
     /// Queues a password operation, such as bcrypt hashing. The server's request timeout is suspended until the
     /// operation is done, which is safe because the queue's length is limited. The client's deadline still applies.
-    fn push(&mut self, mut caller: Caller, op: Op, purpose: PasswordUse) -> Result<(), RpcError> {
-        if self.queue.len() >= limits::PASSWORDS_WAITING_MAX {
+    fn push(
+        &mut self,
+        flow: Flow,
+        mut caller: Caller,
+        op: Op,
+        purpose: PasswordUse,
+    ) -> Result<(), RpcError> {
+        let is_modest = self.flows.get(&flow).map_or(0, VecDeque::len) < limits::FEW_CALLS;
+        if self.queued >= limits::PASSWORDS_WAITING_MAX * (1 + usize::from(is_modest)) {
             return Err(error::TOO_MANY_REQUESTS);
         }
         if !caller.is_clients_deadline {
             caller.deadline_ms = u64::MAX;
         }
         self.last_number += 1;
-        self.queue.push_back((self.last_number, op));
+        self.queued += 1;
+        self.flows.entry(flow).or_default().push_back((self.last_number, op));
+        self.queue.push(flow.0, flow, CREDIT_MAX);
         self.waiting.insert(self.last_number, (caller, purpose));
         Ok(())
     }
 
+    fn pop(&mut self) -> Option<(u64, Op)> {
+        let (user, flow) = self.queue.pop()?;
+        // All operations count the same.
+        self.queue.charge(user, flow, CREDIT_MAX);
+        let ops = self.flows.get_mut(&flow)?;
+        let next = ops.pop_front();
+        match ops.is_empty() {
+            true => _ = self.flows.remove(&flow),
+            false => self.queue.push(user, flow, CREDIT_MAX),
+        }
+        self.queued -= 1;
+        next
+    }
+
     /// Removes the calls whose deadline has passed, and returns their callers.
     pub fn expire(&mut self, now_ms: u64) -> Vec<Caller> {
+        match self.queued {
+            0 => self.queue = FairQueue::default(),
+            _ => self.queue.forget_idle(),
+        }
         let late = self.waiting.extract_if(|_, (caller, _)| caller.deadline_ms <= now_ms);
         late.map(|(_, (caller, _))| caller).collect()
     }
+}
+
+fn flow_of(connections: &mut Connections, caller: Caller, name: &str) -> Flow {
+    (connections.get(caller.connection).map_or(0, |it| it.client.share()), hash_of_user(name))
 }
 
 /// The state of the Auth service.
@@ -97,12 +136,15 @@ impl Server {
     pub(in crate::rpc) fn poll_password(&mut self) -> Option<(u64, Op)> {
         let passwords = &mut self.core.auth.passwords;
         while passwords.in_flight < limits::PASSWORDS_IN_FLIGHT_MAX {
-            let (number, op) = passwords.queue.pop_front()?;
-            // Skip operations whose call has timed out.
-            if passwords.waiting.contains_key(&number) {
+            let (number, op) = passwords.pop()?;
+            // Skip operations whose call has timed out or was cancelled.
+            let Some((caller, _)) = passwords.waiting.get(&number) else { continue };
+            if caller.waits(&mut self.connections) {
                 passwords.in_flight += 1;
                 return Some((number, op));
             }
+            self.core.metrics.handled(caller.method, Code::Canceled);
+            passwords.waiting.remove(&number);
         }
         None
     }
@@ -241,7 +283,8 @@ impl Core {
         purpose: PasswordUse,
     ) -> UnaryResult {
         let op = Op::Hash { password, cost: self.options.auth.bcrypt_cost };
-        match self.auth.passwords.push(caller, op, purpose) {
+        // Only root, or a user for itself, may set a password.
+        match self.auth.passwords.push(Flow::default(), caller, op, purpose) {
             Ok(()) => UnaryResult::Later,
             Err(error) => error.into(),
         }
@@ -268,7 +311,8 @@ impl Core {
                 // `is_current` compares this when the login is applied, to detect a password change in between.
                 login.revision = revision;
                 let op = Op::Compare { password: login.password.clone(), hash };
-                self.auth.passwords.push(caller, op, PasswordUse::Login(login))
+                let flow = flow_of(connections, caller, &login.name);
+                self.auth.passwords.push(flow, caller, op, PasswordUse::Login(login))
             }
             Err(error) => Err(error::of_auth(error)),
         };
@@ -314,12 +358,13 @@ impl Core {
         let made = match &self.options.auth.tokens {
             TokenKind::Jwt(jwt) => {
                 let revision = self.node.applier.auth.revision();
+                let flow = flow_of(connections, caller, &login.name);
                 let who = auth::Identity { user: login.name, revision };
                 let unix_s = self.unix_ms() / 1000;
                 let op = Op::Sign { jwt: jwt.clone(), who, unix_s };
                 self.auth
                     .passwords
-                    .push(caller, op, PasswordUse::Token(reply.revision))
+                    .push(flow, caller, op, PasswordUse::Token(reply.revision))
                     .err()
                     .map(Err)
             }

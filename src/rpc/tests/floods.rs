@@ -2,13 +2,14 @@
 
 use super::fixture::{Fixture, REQUEST_TIMEOUT_MS, frame};
 use super::flood::{DELETE, Flood, GRANT, PUT, RANGE, REVOKE, TXN, get, op, put};
+use crate::node::io::Queue;
 use crate::node::{MemoryBudget, Node};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-    RangeResponse, TxnRequest, TxnResponse,
+    AuthenticateRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use crate::proto::ringdpb::TopRequest;
 use crate::proto::top::Top;
@@ -369,4 +370,30 @@ fn busy_connections_are_not_read_while_many_reads_wait_for_their_index() {
     }
     fixture.turn();
     assert_eq!([0, 20].map(|at| fixture.server.wants_read(peers[at].id)), [false, true]);
+}
+
+#[test]
+fn login_passes_a_flood_of_logins_of_another_user() {
+    let mut fixture = Fixture::ready();
+    fixture.add_writer("modest", "a", "");
+    fixture.secure();
+    let (mut greedy, mut modest) = (fixture.connect(), fixture.connect());
+    let login = |name: &str| AuthenticateRequest { name: name.into(), password: "modest".into() };
+    let path = Method::Authenticate.describe().path;
+    (0..limits::PASSWORDS_WAITING_MAX + 10)
+        .for_each(|_| _ = greedy.call(&mut fixture, path, &login("root")));
+    let stream = modest.call(&mut fixture, path, &login("modest"));
+    // These turns run no password operation.
+    (0..3).for_each(|_| fixture.server.turn(fixture.now_ms).unwrap());
+    let is_first = |_: &usize| {
+        let work = fixture.poll(Queue::Password).unwrap();
+        fixture.perform(work);
+        fixture.server.node().pending_proposals() > 0
+    };
+    assert!((0..2).find(is_first).is_some());
+    fixture.server.disconnect(greedy.id);
+    assert!(fixture.poll(Queue::Password).is_none());
+    fixture.settle();
+    modest.take(&mut fixture);
+    assert_eq!(modest.status(stream).0, Some("0"));
 }
