@@ -12,6 +12,11 @@ const MEMORY_BYTES_MIN: u64 = 128 << 20;
 const TIGHT_FROM_PERCENT: u64 = 55;
 const TIGHT_TO_PERCENT: u64 = 75;
 const SHORT_PERCENT: u64 = 10;
+/// Memory that only its client can free may always take this part of the budget for each kind.
+const LASTING_PERCENT: u64 = 10;
+/// Beyond that, it grows only up to these uses of the budget.
+const GREEDY_TO_PERCENT: u64 = 50;
+const MODEST_TO_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
@@ -40,6 +45,14 @@ impl MemoryBudget {
         let excess = self.used_percent().min(TIGHT_TO_PERCENT).saturating_sub(TIGHT_FROM_PERCENT);
         let cut_percent = (100 - SHORT_PERCENT) * excess / (TIGHT_TO_PERCENT - TIGHT_FROM_PERCENT);
         (self.share(full_bytes as u64) * (100 - cut_percent) / 100) as usize
+    }
+
+    /// Whether a client may get more of a kind of memory that only it can free, such as watchers. All clients together have
+    /// `total_bytes` of it.
+    #[inline]
+    pub fn admits(self, total_bytes: usize, is_modest: bool) -> bool {
+        (total_bytes as u64) < self.limit_bytes / 100 * LASTING_PERCENT
+            || self.used_percent() < if is_modest { MODEST_TO_PERCENT } else { GREEDY_TO_PERCENT }
     }
 
     pub fn is_tight(self) -> bool {

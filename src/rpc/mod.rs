@@ -173,6 +173,7 @@ struct Core {
     /// Whether sending to a client has just freed output space that a paused response may be waiting for. If so, the
     /// next event-loop iteration must run at once, to resume that response.
     drained: bool,
+    next_memory_warning_ms: u64,
 }
 
 impl Server {
@@ -213,6 +214,7 @@ impl Server {
                 now_ms,
                 unix_ms_at_zero: 0,
                 drained: false,
+                next_memory_warning_ms: 0,
             },
             connections: Connections::default(),
         };

@@ -97,6 +97,11 @@ impl Core {
         if caller.method.is_lock_or_election() {
             return self.serve_lock_call(connections, caller, message);
         }
+        if caller.method == Method::LeaseGrant
+            && connections.get(caller.connection).is_some_and(|it| !self.admits_lease(it))
+        {
+            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+        }
         let credentials = &self.credentials(connections, caller);
         match self.unary(credentials, caller, message, decoded) {
             UnaryResult::Now(result) => self.reply(connections, caller, result),

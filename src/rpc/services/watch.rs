@@ -35,6 +35,7 @@ use crate::rpc::streaming::large_watch::LargeWatchResponse;
 use crate::rpc::streaming::read_job::{JobHandle, Runner};
 use crate::rpc::traffic::client::Client;
 use crate::rpc::traffic::statistics::{Statistics, Tag};
+use crate::rpc::transport::backpressure::lasting::WATCHER_BYTES;
 use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::Corruption;
@@ -59,6 +60,8 @@ const TOO_MANY: &str = "etcdserver: too many requests";
 pub struct WatchCall {
     pub decoder: grpc::Decoder,
     watchers: FxHashMap<i64, Watching>,
+    /// The memory of the watchers.
+    pub bytes: usize,
     next_id: i64,
     /// The time at which the next progress notifications are due on this stream.
     due_ms: u64,
@@ -74,12 +77,13 @@ struct Watching {
     /// because its next revision was compacted. The watch ID then stays in use until the client sends a cancel request.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
+    bytes: u32,
 }
 
 impl WatchCall {
     pub fn new(decoder: grpc::Decoder, due_ms: u64) -> WatchCall {
         let (watchers, tag) = (FxHashMap::default(), Tag::NONE);
-        WatchCall { decoder, watchers, next_id: 0, due_ms, long: None, client: None, tag }
+        WatchCall { decoder, watchers, bytes: 0, next_id: 0, due_ms, long: None, client: None, tag }
     }
 
     /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
@@ -199,15 +203,25 @@ impl Core {
         let credentials = &connection.credentials(stream);
         let (key, header) = (StreamKey::new(connection.id, stream), self.current_header());
         self.identify(connection, stream);
+        // The memory for a new watcher, if it may have that.
+        let bytes = match &request.request_union {
+            Some(RequestUnion::CreateRequest(it)) => {
+                Some(WATCHER_BYTES + it.key.len() + it.range_end.len())
+            }
+            _ => None,
+        };
+        let bytes = bytes.filter(|bytes| self.admits_lasting(connection, *bytes));
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        let bytes_before = call.bytes;
         (call.client, call.tag) = (Some(connection.client.clone()), tag.of_client());
         let answer = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                Some(self.create_watch(credentials, call, key, create))
+                Some(self.create_watch(credentials, call, key, create, bytes))
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 // As in etcd, cancelling an unknown ID gets no response.
                 call.watchers.remove(&cancel.watch_id).map(|watching| {
+                    call.bytes -= watching.bytes as usize;
                     if let Some(slot) = watching.slot {
                         self.watch.hub.cancel(slot);
                     }
@@ -233,6 +247,7 @@ impl Core {
             }
             None => None,
         };
+        connection.key_bytes = connection.key_bytes + call.bytes - bytes_before;
         if let Some(control) = answer {
             if !control.cancel_reason.is_empty() {
                 let error =
@@ -246,13 +261,14 @@ impl Core {
         connection.audited.remove(&stream);
     }
 
-    /// Validates a create request and registers its watcher. Returns the response.
+    /// Validates a create request and registers its watcher. Returns the response. `bytes` is the memory that it may take.
     fn create_watch(
         &mut self,
         credentials: &Credentials,
         call: &mut WatchCall,
         stream: StreamKey,
         create: WatchCreateRequest,
+        bytes: Option<usize>,
     ) -> Control {
         let refused = |cancel_reason: &'static str| refusal(cancel_reason.into());
         // etcd reports a negative revision as compacted.
@@ -264,9 +280,10 @@ impl Core {
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
             return refusal(watch_reason(&denied).into());
         }
-        if self.watch.hub.len() >= limits::WATCHERS_MAX {
+        let bytes = bytes.filter(|_| self.watch.hub.len() < limits::WATCHERS_MAX);
+        let Some(bytes) = bytes.and_then(|it| u32::try_from(it).ok()) else {
             return refused(TOO_MANY);
-        }
+        };
         let range = KeyRange::new(key, create.range_end);
         if matches!(&range, KeyRange::Between(start, end) if start >= end) {
             return refused(EMPTY_RANGE);
@@ -291,7 +308,9 @@ impl Core {
         let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
         self.watch.hub.set_owner(slot, Owner { user, connection });
-        let watching = Watching { slot: Some(slot), progress_notify: create.progress_notify };
+        let watching =
+            Watching { slot: Some(slot), progress_notify: create.progress_notify, bytes };
+        call.bytes += bytes as usize;
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.
         self.watch.is_behind |= self.watch.hub.unsynced() > 0;

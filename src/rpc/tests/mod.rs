@@ -23,4 +23,5 @@ mod reconfigure;
 mod reflection;
 mod rot;
 mod services;
+mod short_memory;
 mod workers;

@@ -48,6 +48,10 @@ impl Client {
         }
     }
 
+    pub fn host(&self) -> &str {
+        host_of(&self.address)
+    }
+
     /// Describes the client, with its port or only with its host.
     pub fn describe(&self, has_port: bool) -> ringdpb::Client {
         let cut = |name: &str| name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();

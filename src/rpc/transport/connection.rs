@@ -174,6 +174,15 @@ impl Call {
         }
     }
 
+    /// The call's part of [`Connection::key_bytes`].
+    fn key_bytes(&self) -> usize {
+        match self {
+            Call::Watch(call) => call.bytes,
+            Call::LockOrElection(call) => call.bytes,
+            _ => 0,
+        }
+    }
+
     /// The decoder of incoming messages, if the call still expects any.
     pub fn decoder(&mut self) -> Option<&mut grpc::Decoder> {
         match self {
@@ -256,7 +265,13 @@ pub struct Connection {
     /// The connection's large requests that are not served yet. Once a request has fully arrived, it also counts
     /// towards the connection's number of unanswered unary calls.
     pub(crate) large: LargeRequests,
-    waiting: usize,
+    pub(super) waiting: usize,
+    /// The memory of the open streams and the watchers, as last counted.
+    pub(super) lasting: Share,
+    /// The memory of the watchers, and of the names and values in lock and election calls.
+    pub(crate) key_bytes: usize,
+    /// The second of the last lease grant, and the number of grants in it.
+    pub(super) grants: (u64, u32),
     /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request
     /// headers.
     pub(crate) buffered_bytes: usize,
@@ -376,6 +391,7 @@ impl Connection {
         self.waiting += usize::from(matches!(call, Call::Waiting));
         self.large_ranges += usize::from(matches!(call, Call::LargeRange(_)));
         self.buffered_bytes += call.header_bytes();
+        self.key_bytes += call.key_bytes();
         if let Some(mut before) = self.calls.insert(stream, call) {
             self.uncount(&mut before);
         }
@@ -483,6 +499,7 @@ impl Connection {
         self.large_ranges -= usize::from(matches!(call, Call::LargeRange(_)));
         self.buffered_bytes -= call.decoder().map_or(0, |decoder| decoder.counted());
         self.buffered_bytes -= call.header_bytes();
+        self.key_bytes -= call.key_bytes();
     }
 
     /// Sends the response or the error of a unary call, and ends the stream.
@@ -589,6 +606,7 @@ pub struct Connections {
     pub waiting: Total,
     pub large_messages: Total,
     pub output: Total,
+    lasting: Total,
 }
 
 impl Connections {
@@ -612,6 +630,9 @@ impl Connections {
             large_ranges: 0,
             large: LargeRequests::default(),
             waiting: 0,
+            lasting: self.lasting.share(),
+            key_bytes: 0,
+            grants: (0, 0),
             needs_leader: BTreeSet::new(),
             deadlines: BTreeMap::new(),
             credentials: FxHashMap::default(),
@@ -735,6 +756,7 @@ impl Connections {
             {
                 connection.is_dirty = false;
                 connection.count_output();
+                connection.count_lasting();
                 into.push(id);
             }
         }

@@ -208,6 +208,10 @@ impl Server {
         now_ms: u64,
     ) -> bool {
         let Some(connection) = self.connections.get(id) else { return false };
+        if !self.core.admits_call(connection) {
+            self.connections.refuse(id, stream, error::TOO_MANY_REQUESTS);
+            return false;
+        }
         match self.core.admit(known, fields, now_ms) {
             Ok((call, needs_leader)) => {
                 self.core.metrics.started(known.method, fields.client_api_version);

@@ -51,7 +51,7 @@ pub trait Endpoint {
 impl Server {
     /// Registers a new connection. Returns `None` if there are too many, or if the server is stopping.
     pub fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId> {
-        if self.core.stopping {
+        if self.core.stopping || !self.core.admits_connection(&self.connections) {
             return None;
         }
         self.connections.insert(kind, now_ms)
@@ -165,6 +165,9 @@ impl Endpoint for Server {
         if let Some(connection) = self.connections.get(id) {
             let Client { user, certificate, .. } = &*connection.client;
             connection.client = Client::new(user.clone(), certificate.clone(), address.into());
+        }
+        if !self.core.admits_host(&mut self.connections, id) {
+            self.end_input(id);
         }
     }
 

@@ -91,6 +91,8 @@ pub struct LockCall {
     header: Header,
     watcher: Option<WatcherSlot>,
     has_waited: bool,
+    /// The memory of its names and values. The request, the prefix, the key and the watcher each have the name.
+    pub bytes: usize,
 }
 
 impl LockCall {
@@ -164,6 +166,9 @@ impl Core {
         if self.node.is_learner() {
             return Err(error::NOT_FOR_LEARNER);
         }
+        let bytes = 4 * message.len();
+        // A slice would keep the whole receive buffer alive.
+        let message = Bytes::copy_from_slice(&message);
         let call = |goal, prefix: Bytes, lease, key| LockCall {
             caller,
             goal,
@@ -175,6 +180,7 @@ impl Core {
             header: Header::default(),
             watcher: None,
             has_waited: false,
+            bytes,
         };
         let below = |name: &Bytes| Bytes::from([name, &b"/"[..]].concat());
         let begin = match caller.method {
@@ -222,6 +228,14 @@ impl Core {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let Some(connection) = connections.touch(caller.connection) else { return Ok(()) };
+        // Calls that give up a lock are never refused.
+        let may_wait =
+            matches!(begin.goal, Goal::Lock | Goal::Campaign { .. } | Goal::Observe { .. });
+        if (may_wait && !self.admits_lasting(connection, bytes))
+            || (may_wait && begin.lease == 0 && !self.admits_lease(connection))
+        {
+            return Err(error::TOO_MANY_REQUESTS);
+        }
         self.locks.count += 1;
         let (is_stream, lease) = (begin.is_stream(), begin.lease);
         connection.put(caller.stream, Call::LockOrElection(Box::new(begin)));

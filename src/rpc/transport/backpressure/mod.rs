@@ -5,5 +5,6 @@
 
 pub mod budget;
 pub mod large_requests;
+pub mod lasting;
 pub mod output;
 pub mod share;

@@ -44,6 +44,11 @@ impl Share {
         self.bytes
     }
 
+    /// The bytes of all connections.
+    pub fn total(&self) -> usize {
+        self.total.bytes()
+    }
+
     #[inline]
     pub fn set(&mut self, bytes: usize) {
         let ((sum, holders), before) =

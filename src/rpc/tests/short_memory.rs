@@ -1,0 +1,103 @@
+//! Clients that keep ever more watchers, streams, leases or connections are refused before others.
+
+use super::flood::{Flood, GRANT, PUT, put};
+use super::greedy_streams::{WATCH, create};
+use crate::node::MemoryBudget;
+use crate::proto::etcdserverpb::LeaseGrantRequest;
+use crate::proto::v3electionpb::LeaderRequest;
+use crate::rpc::ListenerKind;
+
+const TOO_MANY: &str = "etcdserver: too many requests";
+
+/// Two connections to a server whose heap takes `percent` of 10 MB. A tenth of that is free for each kind.
+fn with_heap(percent: u64) -> Flood {
+    let mut flood = Flood::new(2);
+    set_heap(&mut flood, percent);
+    flood
+}
+
+fn set_heap(flood: &mut Flood, percent: u64) {
+    let budget = MemoryBudget { limit_bytes: 10_000_000, used_bytes: percent * 100_000 };
+    flood.fixture.server.set_memory_budget(budget);
+}
+
+#[test]
+fn watchers_of_a_greedy_connection_are_refused_until_it_has_freed_some() {
+    for (percent, key_bytes, admitted) in
+        [(40, 1, 4_000..4_001), (60, 1, 2_700..2_900), (60, 2_000, 400..450)]
+    {
+        let mut flood = with_heap(percent);
+        let (greedy, modest) = (flood.stream(0, WATCH), flood.stream(1, WATCH));
+        // The requests of a turn fit into the window.
+        for _ in 0..200 {
+            flood.repeat(greedy, &create("k".repeat(key_bytes)), 20);
+            flood.turn();
+        }
+        flood.expect_turns_until(|it| it.responses(greedy).len() == 4_000);
+        let watchers = flood.watchers();
+        assert!(admitted.contains(&watchers), "{watchers}");
+        assert!(flood.responses(greedy)[watchers..].iter().all(|it| it.cancel_reason == TOO_MANY));
+        flood.repeat(modest, &create("a".into()), 10);
+        flood.expect_turns_until(|it| it.watchers() == watchers + 10);
+        flood.time(0, PUT, &put("a", vec![]));
+        flood.fixture.server.disconnect(flood.peers[0].id);
+        flood.repeat(modest, &create("a".into()), 2_000);
+        flood.expect_turns_until(|it| it.watchers() == 2_010);
+    }
+}
+
+#[test]
+fn streams_of_a_greedy_connection_are_refused() {
+    for (name_bytes, admitted) in [(1, 900..1_000), (10_000, 20..30)] {
+        let mut flood = with_heap(60);
+        let request = LeaderRequest { name: vec![b'e'; name_bytes].into() };
+        let mut observe = |at: usize| {
+            let Flood { fixture, peers, .. } = &mut flood;
+            let stream = peers[at].call(fixture, "/v3electionpb.Election/Observe", &request);
+            peers[at].take(fixture);
+            peers[at].status(stream).1 != TOO_MANY
+        };
+        let count = (0..1_200).filter(|_| observe(0)).count();
+        assert!(admitted.contains(&count) && observe(1), "{count}");
+    }
+}
+
+#[test]
+fn leases_of_a_greedy_connection_are_refused_first() {
+    let mut flood = with_heap(60);
+    let grant = LeaseGrantRequest { id: 0, ttl: 600 };
+    let error = |flood: &mut Flood, at: usize| {
+        let Flood { fixture, peers, .. } = flood;
+        let streams = [(); 5].map(|()| peers[at].call(fixture, GRANT, &grant));
+        (0..2).for_each(|_| {
+            fixture.finish_log_write();
+            fixture.turn();
+        });
+        peers[at].take(fixture);
+        peers[at].status(streams[4]).1.to_owned()
+    };
+    (0..2_000).for_each(|_| _ = error(&mut flood, 0));
+    let leases = flood.fixture.server.node().applier.lessor.len();
+    assert!((6_250..6_350).contains(&leases), "{leases}");
+    assert_eq!(error(&mut flood, 1), "");
+    set_heap(&mut flood, 85);
+    assert_eq!(error(&mut flood, 1), TOO_MANY);
+}
+
+#[test]
+fn connections_of_a_greedy_host_are_refused_first() {
+    let mut flood = with_heap(60);
+    let connect = |flood: &mut Flood, kind: ListenerKind, address: &str| {
+        let server = flood.fixture.endpoint();
+        let Some(id) = server.connect(kind, 0) else { return false };
+        server.addressed(id, address);
+        let is_refused = server.should_close(id);
+        is_refused.then(|| server.disconnect(id)).is_none()
+    };
+    let count = (0..500).filter(|_| connect(&mut flood, ListenerKind::Client, "a:1")).count();
+    assert!((115..125).contains(&count), "{count}");
+    assert!(connect(&mut flood, ListenerKind::Client, "b:1"));
+    assert!(connect(&mut flood, ListenerKind::Metrics, "a:2"));
+    set_heap(&mut flood, 85);
+    assert!(!connect(&mut flood, ListenerKind::Client, "b:2"));
+}

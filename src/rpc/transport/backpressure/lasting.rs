@@ -1,0 +1,90 @@
+//! Refuses new connections, streams, watchers and leases before they exhaust the memory.
+//!
+//! Waiting would not help, because only their clients can free them. The clients with many are refused first.
+
+use crate::node::MemoryBudget;
+use crate::rpc::transport::connection::{ConnId, Connection, Connections};
+use crate::rpc::{Core, ListenerKind, limits};
+
+/// The estimated memory of each kind. Keys are counted in addition.
+const CONNECTION_BYTES: usize = 8 << 10;
+const CALL_BYTES: usize = 1 << 10;
+const LEASE_BYTES: usize = 160;
+pub const WATCHER_BYTES: usize = 350;
+
+/// A connection with at most this much in streams and watchers counts as modest.
+const MODEST_BYTES: usize = 64 << 10;
+const MODEST_GRANTS_PER_SECOND: u32 = 10;
+const MODEST_CONNECTIONS_PER_HOST: usize = 64;
+const WARNING_INTERVAL_MS: u64 = 10_000;
+
+impl Connection {
+    /// Updates this connection's part of the memory of all streams and watchers, and returns it.
+    #[inline]
+    pub(crate) fn count_lasting(&mut self) -> usize {
+        // A unary call that waits for its response ends by itself.
+        let bytes = (self.calls.len() - self.waiting) * CALL_BYTES + self.key_bytes;
+        self.lasting.set(bytes);
+        bytes
+    }
+}
+
+impl Core {
+    /// Whether `connection` may open a call or a watcher, which takes `bytes` more.
+    #[inline]
+    pub(crate) fn admits_lasting(&mut self, connection: &mut Connection, bytes: usize) -> bool {
+        let is_modest = connection.count_lasting() + bytes <= MODEST_BYTES;
+        self.admits("streams and watchers", connection.lasting.total() + bytes, is_modest)
+    }
+
+    /// Like [`Core::admits_lasting`], for a new call. A connection may always have a few.
+    #[inline]
+    pub(crate) fn admits_call(&mut self, connection: &mut Connection) -> bool {
+        connection.calls.len() - connection.waiting < limits::FEW_CALLS
+            || self.admits_lasting(connection, CALL_BYTES)
+    }
+
+    pub(crate) fn admits_lease(&mut self, connection: &mut Connection) -> bool {
+        let (second, (counted, grants)) = (self.now_ms / 1_000, connection.grants);
+        connection.grants = (second, if counted == second { grants.saturating_add(1) } else { 1 });
+        let is_modest = connection.grants.1 <= MODEST_GRANTS_PER_SECOND;
+        self.admits("leases", self.node.applier.lessor.len() * LEASE_BYTES, is_modest)
+    }
+
+    /// Whether a new connection is accepted. Its host is not known yet.
+    pub(crate) fn admits_connection(&mut self, connections: &Connections) -> bool {
+        self.admits("connections", connections.len() * CONNECTION_BYTES, true)
+    }
+
+    /// Whether a new connection may stay, now that its host is known. Probes may, if they have a port of their own.
+    pub(crate) fn admits_host(&mut self, connections: &mut Connections, id: ConnId) -> bool {
+        let bytes = connections.len() * CONNECTION_BYTES;
+        let Some(connection) = connections.get(id) else { return true };
+        if connection.kind == ListenerKind::Metrics || self.budget().admits(bytes, false) {
+            return true;
+        }
+        let client = connection.client.clone();
+        let mut of_host = connections.iter().filter(|it| it.client.host() == client.host());
+        self.admits("connections", bytes, of_host.nth(MODEST_CONNECTIONS_PER_HOST).is_none())
+    }
+
+    #[inline]
+    fn budget(&self) -> MemoryBudget {
+        self.node.memory_budget()
+    }
+
+    #[inline]
+    fn admits(&mut self, kind: &str, total_bytes: usize, is_modest: bool) -> bool {
+        let is_admitted = self.budget().admits(total_bytes, is_modest);
+        if !is_admitted && self.now_ms >= self.next_memory_warning_ms {
+            self.next_memory_warning_ms = self.now_ms + WARNING_INTERVAL_MS;
+            tracing::warn!(
+                kind,
+                total_bytes,
+                memory_limit_bytes = self.budget().limit_bytes,
+                "memory is short, so clients with many of this kind get no more; raise the memory limit"
+            );
+        }
+        is_admitted
+    }
+}
