@@ -30,6 +30,7 @@ TIMEOUT_S = 120
 class Cluster:
     directory: Path
     endpoints: str
+    members: list[subprocess.Popen[bytes]]
 
 
 def free_ports(count: int) -> list[int]:
@@ -40,29 +41,34 @@ def free_ports(count: int) -> list[int]:
         return [each.getsockname()[1] for each in sockets]
 
 
-def spawn(stack: ExitStack, core: int, command: list[str]) -> subprocess.Popen[bytes]:
-    pinned = ["taskset", "-c", str(core), *command]
-    process = subprocess.Popen(pinned, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def on_core(core: int, binary: str) -> list[str]:
+    return ["taskset", "-c", str(core), binary]
+
+
+def spawn(stack: ExitStack, command: list[str]) -> subprocess.Popen[bytes]:
+    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     stack.callback(process.wait)
     stack.callback(process.kill)
     return process
 
 
-def start(stack: ExitStack, core: int, binary: str, members: int) -> Cluster:
+def start(stack: ExitStack, binary: str, members: int, command: list[str]) -> Cluster:
+    """Starts each member with `command` and its own flags."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     urls = [f"http://127.0.0.1:{port}" for port in free_ports(2 * members)]
     clients, peers = urls[:members], urls[members:]
     initial = ",".join(f"m{at}={url}" for at, url in enumerate(peers))
+    processes = []
     for at, (client, peer) in enumerate(zip(clients, peers, strict=True)):
         flags = [f"--name=m{at}", f"--data-dir={directory}/m{at}", f"--initial-cluster={initial}"]
         flags += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
         flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
-        spawn(stack, core, [binary, *flags])
+        processes.append(spawn(stack, [*command, *flags]))
     endpoints = ",".join(url.removeprefix("http://") for url in clients)
     health = [binary, "ctl", f"--endpoints={endpoints}", "--dial-timeout=60s"]
     health += ["--command-timeout=60s", "endpoint", "health"]
     subprocess.run(health, check=True, capture_output=True, timeout=TIMEOUT_S)
-    return Cluster(directory, endpoints)
+    return Cluster(directory, endpoints, processes)
 
 
 def throughputs(binaries: list[str], load: str, members: int, seconds: int) -> list[float]:
@@ -70,13 +76,13 @@ def throughputs(binaries: list[str], load: str, members: int, seconds: int) -> l
     server_core, load_core = sorted(os.sched_getaffinity(0))[:2]
     prepare, measure = LOADS[load]
     with ExitStack() as stack:
-        clusters = [start(stack, server_core, binary, members) for binary in binaries]
+        clusters = [start(stack, it, members, on_core(server_core, it)) for it in binaries]
         for arguments in [prepare, f"{measure} -d {seconds}s"]:
             runs = []
             for cluster in clusters:
-                command = [binaries[0], "bench", *arguments.split(), "--quiet"]
+                command = [*on_core(load_core, binaries[0]), "bench", *arguments.split(), "--quiet"]
                 command += [f"--endpoints={cluster.endpoints}", f"--json={cluster.directory}/json"]
-                runs.append(spawn(stack, load_core, command))
+                runs.append(spawn(stack, command))
             if any(run.wait(TIMEOUT_S + seconds) != 0 for run in runs):
                 raise SystemExit(f"`ringd bench {arguments}` has failed")
         return [json.loads((it.directory / "json").read_text())["throughput"] for it in clusters]
