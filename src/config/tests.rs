@@ -87,6 +87,13 @@ fn thread_count_defaults_to_one_and_is_bounded() {
 }
 
 #[test]
+fn memory_limit_is_zero_or_at_least_128_mib() {
+    config(&["--ringd-memory-limit-bytes=0"]);
+    config(&["--ringd-memory-limit-bytes=134217728"]);
+    assert!(error_for(&["--ringd-memory-limit-bytes=134217727"]).contains("128 MiB"));
+}
+
+#[test]
 fn flags_accept_the_syntax_of_the_go_flag_package() {
     for args in [
         &["--name", "m1"][..],

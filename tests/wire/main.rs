@@ -29,6 +29,7 @@ mod large;
 mod library;
 mod metrics;
 mod migration;
+mod overload;
 mod peer_floods;
 mod ports;
 mod proc;

@@ -1,0 +1,81 @@
+//! A real server has a memory budget, measures its heap, and shows who waits.
+
+use std::io::Write;
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use ringd::proto::etcdserverpb as pb;
+
+use crate::block_on;
+use crate::client::{Client, frame as message};
+use crate::frames::{
+    DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, call, frame, header_block,
+};
+use crate::heap::anonymous_bytes;
+use crate::http::get;
+use crate::server::{Kind, Server, TIMEOUT};
+
+fn metric(server: &Server, name: &str) -> u64 {
+    let text = get(server.client, "/metrics").body;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.expect(name).parse().expect("a number")
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "the condition never holds");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn memory_budget_follows_the_machine_without_a_flag() {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
+    let machine_kib: u64 = meminfo.split_whitespace().nth(1).unwrap().parse().unwrap();
+    let limit = metric(&Server::start(Kind::Ringd, &[]), "ringd_memory_limit_bytes");
+    assert!((1..=machine_kib << 10).contains(&limit), "{limit}");
+}
+
+#[test]
+fn client_that_reads_no_responses_waits_within_the_budget_and_appears_in_top() {
+    const LIMIT_BYTES: u64 = 128 << 20;
+    let server =
+        Server::start(Kind::Ringd, &[&format!("--ringd-memory-limit-bytes={LIMIT_BYTES}")]);
+    assert_eq!(metric(&server, "ringd_memory_limit_bytes"), LIMIT_BYTES);
+    let put =
+        pb::PutRequest { key: "k".into(), value: vec![7; 500_000].into(), ..Default::default() };
+    let _: pb::PutResponse = block_on(async {
+        Client::connect(server.client).await.call("/etcdserverpb.KV/Put", &put).await.message()
+    });
+    let used_before = metric(&server, "ringd_memory_used_bytes");
+
+    // The responses would take 500 MB.
+    let range = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+    let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
+    for stream in (1..2_000).step_by(2) {
+        let headers = header_block(&call("/etcdserverpb.KV/Range"));
+        bytes.extend(frame(HEADERS, END_HEADERS, stream, &headers));
+        bytes.extend(frame(DATA, END_STREAM, stream, &message(&range)));
+    }
+    let mut tcp = TcpStream::connect(server.client).unwrap();
+    tcp.write_all(&bytes).unwrap();
+    let waiting = || metric(&server, "ringd_waiting_calls{resource=\"output\"}");
+    wait_until(|| waiting() > 900);
+    wait_until(|| metric(&server, "ringd_memory_used_bytes") > used_before + (2 << 20));
+    assert!(anonymous_bytes(server.pid()) < LIMIT_BYTES);
+
+    let mut top = Command::new(Kind::Ringd.binary().unwrap());
+    let output = top.args(["ctl", "top", "--endpoints", &server.endpoint()]).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let row = text.lines().skip_while(|it| !it.contains("WAITING CALLS")).nth(1).expect(&text);
+    let cells = Vec::from_iter(row.split_whitespace());
+    assert!(cells[0].parse::<u64>().unwrap() > 900 && cells[3] == "output", "{row}");
+    assert!(cells[4].starts_with("127."), "{row}");
+
+    drop(tcp);
+    wait_until(|| waiting() == 0 && metric(&server, "ringd_unsent_bytes") == 0);
+}
