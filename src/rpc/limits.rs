@@ -44,7 +44,11 @@ pub const OUTPUT_BYTES_MAX: usize = 64 << 20;
 pub const OUTPUT_SHARE_MIN_BYTES: usize = 2 * STREAM_OUTPUT_MAX_BYTES;
 
 /// While all waiting calls together take more memory than this, connections with more than an equal share are not read.
+/// That holds for their requests, and separately for [`CALL_BYTES`] of each unary call without a response.
 pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
+
+/// The estimated memory of an open call, without its request.
+pub const CALL_BYTES: usize = 1 << 10;
 
 /// The cost (`store::cost`) of receiving a call and of responding to it.
 pub const CALL_COST: u64 = 2_000;

@@ -225,7 +225,9 @@ impl Server {
     /// Sets the memory budget and its use. Call this regularly.
     pub(crate) fn set_memory_budget(&mut self, budget: crate::node::MemoryBudget) {
         self.core.node.set_memory_budget(budget);
-        self.connections.waiting.set_limit(budget.client_share(limits::WAITING_CALLS_BYTES_MAX));
+        let waiting = budget.client_share(limits::WAITING_CALLS_BYTES_MAX);
+        self.connections.waiting.set_limit(waiting);
+        self.connections.unary_calls.set_limit(waiting);
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));

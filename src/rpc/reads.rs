@@ -94,10 +94,6 @@ impl Reads {
         self.new.len() + asked + self.lost.len()
     }
 
-    pub fn is_half_full(&self) -> bool {
-        self.len() >= limits::PENDING_READS_MAX / 2
-    }
-
     pub fn is_empty(&self) -> bool {
         self.new.is_empty() && self.none_in_flight()
     }

@@ -18,6 +18,9 @@ pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
 /// faults.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
 
+/// Size of a client connection's first read, and of the first one after a pause. It holds about 80 small calls.
+pub const READ_AFTER_PAUSE_BYTES: usize = 4 << 10;
+
 /// Minimum free space that the socket read buffer must have before a read. With less space, a fresh buffer is used,
 /// because small reads would split a large request into many system calls.
 pub const READ_WINDOW_MIN_BYTES: usize = 16 << 10;

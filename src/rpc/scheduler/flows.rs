@@ -98,9 +98,9 @@ impl Flows {
 
     /// Whether the socket may be read, if the connection has this many unary `calls` without a response.
     #[inline]
-    pub fn takes_input(&self, calls: usize) -> bool {
+    pub fn takes_input(&self, calls: usize, calls_max: usize) -> bool {
         if self.is_empty() {
-            return calls < limits::CONNECTION_CALLS_MAX;
+            return calls < calls_max;
         }
         // These jobs need input: the window updates that unblock them, or the cancellation of a large write.
         let needs_input = |class: &Class| {
@@ -109,7 +109,7 @@ impl Flows {
         let exempt: usize =
             Class::ALL.into_iter().filter(needs_input).map(|it| self.get(it).len()).sum();
         let has_others = self.flows.iter().map(Flow::len).sum::<usize>() > exempt;
-        calls - exempt < limits::CONNECTION_CALLS_MAX
+        calls - exempt < calls_max
             && !(has_others && self.memory.is_beyond_fair_share())
             && !self.large_messages.is_beyond_fair_share()
     }

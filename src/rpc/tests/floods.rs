@@ -207,6 +207,25 @@ fn unread_responses_of_others_do_not_stop_a_connection_with_a_paused_stream() {
 }
 
 #[test]
+fn open_calls_of_many_connections_share_one_budget_and_leave_no_memory_behind() {
+    let mut flood = Flood::new(21);
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 });
+    flood.call(20, PUT, &put("a", vec![]));
+    for n in 0..20_000 {
+        if flood.fixture.server.wants_read(flood.peers[n % 20].id) {
+            flood.call(n % 20, RANGE, &get("a"));
+        }
+        flood.fixture.server.core.scheduler.received = 0;
+    }
+    assert!((4_000..4_200).contains(&flood.open.len()), "{}", flood.open.len());
+    assert!(flood.fixture.server.wants_read(flood.peers[20].id));
+    flood.finish();
+    flood.fixture.now_ms += 1_000;
+    flood.turn();
+    assert!(flood.fixture.server.connections.iter().all(|it| it.calls.capacity() < 100));
+}
+
+#[test]
 fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
     let mut flood = Flood::new(11);
     flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 });

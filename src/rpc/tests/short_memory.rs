@@ -1,6 +1,6 @@
 //! Clients that keep ever more watchers, streams, leases or connections are refused before others.
 
-use super::flood::{Flood, GRANT, PUT, put};
+use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use super::greedy_streams::{WATCH, create};
 use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -60,6 +60,21 @@ fn streams_of_a_greedy_connection_are_refused() {
         let count = (0..1_200).filter(|_| observe(0)).count();
         assert!(admitted.contains(&count) && observe(1), "{count}");
     }
+}
+
+#[test]
+fn calls_behind_unread_responses_are_refused() {
+    let mut flood = with_heap(60);
+    flood.fill(1, 900_000);
+    let mut streams = Vec::new();
+    for _ in 0..100 {
+        let Flood { fixture, peers, .. } = &mut flood;
+        streams.extend([(); 50].map(|()| peers[0].call(fixture, RANGE, &get("key/0"))));
+        flood.turn();
+    }
+    let admitted = streams.iter().filter(|it| flood.peers[0].status(**it).1 != TOO_MANY).count();
+    assert!((1_900..2_100).contains(&admitted), "{admitted}");
+    flood.time(1, PUT, &put("a", vec![]));
 }
 
 #[test]

@@ -265,7 +265,8 @@ pub struct Connection {
     /// The connection's large requests that are not served yet. Once a request has fully arrived, it also counts
     /// towards the connection's number of unanswered unary calls.
     pub(crate) large: LargeRequests,
-    pub(super) waiting: usize,
+    /// The memory of the unary calls that wait for their response, without their requests.
+    waiting: Share,
     /// The memory of the open streams and the watchers, as last counted.
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
@@ -378,17 +379,27 @@ impl Connection {
             Protocol::Http2(h2) => h2.wants_input(),
             Protocol::Http1(http1) => http1.wants_input(),
         };
-        takes_more && !self.closing && self.flows.takes_input(self.waiting)
+        let calls_max = self.waiting.fair_share().map_or(limits::CONNECTION_CALLS_MAX, |share| {
+            (share / limits::CALL_BYTES).clamp(limits::FEW_CALLS + 1, limits::CONNECTION_CALLS_MAX)
+        });
+        takes_more && !self.closing && self.flows.takes_input(self.unary_calls(), calls_max)
+    }
+
+    #[inline]
+    pub(crate) fn unary_calls(&self) -> usize {
+        self.waiting.bytes() / limits::CALL_BYTES
     }
 
     pub(crate) fn has_few_calls(&self) -> bool {
-        self.waiting <= limits::FEW_CALLS
+        self.unary_calls() <= limits::FEW_CALLS
     }
 
     /// Sets the call state of a stream.
     pub fn put(&mut self, stream: StreamId, call: Call) {
         // `uncount` reverses these counts when the call is replaced or removed.
-        self.waiting += usize::from(matches!(call, Call::Waiting));
+        if matches!(call, Call::Waiting) {
+            self.waiting.set(self.waiting.bytes() + limits::CALL_BYTES);
+        }
         self.large_ranges += usize::from(matches!(call, Call::LargeRange(_)));
         self.buffered_bytes += call.header_bytes();
         self.key_bytes += call.key_bytes();
@@ -494,8 +505,21 @@ impl Connection {
         Some(call)
     }
 
+    /// Frees the room that a burst of calls has left in the tables.
+    fn shrink(&mut self) {
+        let capacity = 2 * self.calls.len() + limits::FEW_CALLS;
+        if self.calls.capacity() > 4 * capacity {
+            self.calls.shrink_to(capacity);
+            self.credentials.shrink_to(capacity);
+            self.audited.shrink_to(capacity);
+            self.gateway.shrink_to(capacity);
+        }
+    }
+
     fn uncount(&mut self, call: &mut Call) {
-        self.waiting -= usize::from(matches!(call, Call::Waiting));
+        if matches!(call, Call::Waiting) {
+            self.waiting.set(self.waiting.bytes() - limits::CALL_BYTES);
+        }
         self.large_ranges -= usize::from(matches!(call, Call::LargeRange(_)));
         self.buffered_bytes -= call.decoder().map_or(0, |decoder| decoder.counted());
         self.buffered_bytes -= call.header_bytes();
@@ -607,6 +631,7 @@ pub struct Connections {
     pub large_messages: Total,
     pub output: Total,
     lasting: Total,
+    pub unary_calls: Total,
 }
 
 impl Connections {
@@ -629,7 +654,7 @@ impl Connections {
             output: self.output.share(),
             large_ranges: 0,
             large: LargeRequests::default(),
-            waiting: 0,
+            waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
             key_bytes: 0,
             grants: (0, 0),
@@ -677,6 +702,7 @@ impl Connections {
                 matches!(connection.protocol, Protocol::Unknown(_))
                     && connection.opened_ms + limits::FIRST_BYTES_TIMEOUT_MS <= now_ms
             };
+            self.get(id).into_iter().for_each(Connection::shrink);
             // Look with `get` first: `touch` would make the shell visit every idle connection.
             if self.get(id).is_some_and(is_silent)
                 && let Some(connection) = self.touch(id)

@@ -75,7 +75,7 @@ impl Server {
         self.connections.get(id).is_some_and(|connection| {
             let has_room = match connection.has_few_calls() {
                 true => received < limits::INPUT_COST_MAX,
-                false => received < limits::BUSY_INPUT_COST_MAX && !self.core.reads.is_half_full(),
+                false => received < limits::BUSY_INPUT_COST_MAX,
             };
             has_room && connection.wants_read()
         })

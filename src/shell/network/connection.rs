@@ -13,7 +13,9 @@
 
 use crate::h2::IoVectors;
 use crate::rpc::ConnId;
-use crate::shell::limits::{LINGER, READ_WINDOW_MIN_BYTES};
+use crate::shell::limits::{
+    LINGER, READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES,
+};
 use crate::shell::network::clients::Clients;
 use crate::shell::network::socket::{Sent, Socket};
 use crate::shell::network::tls::{self, ReadOutcome};
@@ -148,25 +150,42 @@ async fn unless_paused<T>(
     result
 }
 
+/// The most that the next read of a connection takes. It is small after a pause, because one full read can bring a
+/// thousand calls before the server is asked again. It doubles with each read that fills it.
+struct ReadSize(usize);
+
+impl ReadSize {
+    const SMALLEST: ReadSize = ReadSize(READ_AFTER_PAUSE_BYTES);
+
+    fn grow(&mut self) {
+        self.0 = (2 * self.0).min(READ_CHUNK_BYTES);
+    }
+}
+
 /// Reads a plaintext connection until the client or the server closes it.
 pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
+    let mut size = ReadSize::SMALLEST;
     loop {
         let read = poll_fn(|context| {
-            clients
-                .input
-                .borrow_mut()
-                .poll_fill(|window| connection.socket.poll_read(context, window))
+            clients.input.borrow_mut().poll_fill(|window| {
+                let len = window.len().min(size.0);
+                connection.socket.poll_read(context, &mut window[..len])
+            })
         });
-        let Some(read) = unless_paused(&clients, &connection, read).await else { continue };
+        let Some(read) = unless_paused(&clients, &connection, read).await else {
+            size = ReadSize::SMALLEST;
+            continue;
+        };
         match read {
             // The client may have closed only its sending side, and still wait for responses.
             Ok(data) if data.is_empty() => return clients.half_closed(&connection),
             Ok(data) => {
-                let filled = data.len() >= READ_WINDOW_MIN_BYTES;
+                let filled = data.len() >= READ_WINDOW_MIN_BYTES.min(size.0);
                 if connection.is_open() {
                     clients.received(&connection, data);
                 }
                 if filled {
+                    size.grow();
                     // More data may be ready. Let other connections and the event loop run first.
                     futures_lite::future::yield_now().await;
                 }
@@ -180,17 +199,24 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
 /// Reads a TLS connection until the client or the server closes it.
 pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
+    let mut size = ReadSize::SMALLEST;
     loop {
         let take = |data| {
             if connection.is_open() {
                 clients.received(&connection, data);
             }
         };
-        let ciphertext = &clients.tls.ciphertext;
+        let ciphertext = (&clients.tls.ciphertext, size.0);
         let read = tls::read(&connection.socket, session, ciphertext, &clients.input, take);
-        let Some(read) = unless_paused(&clients, &connection, read).await else { continue };
+        let Some(read) = unless_paused(&clients, &connection, read).await else {
+            size = ReadSize::SMALLEST;
+            continue;
+        };
         match read {
-            ReadOutcome::Some { filled: true } => futures_lite::future::yield_now().await,
+            ReadOutcome::Some { filled: true } => {
+                size.grow();
+                futures_lite::future::yield_now().await;
+            }
             ReadOutcome::Some { filled: false } => {}
             ReadOutcome::End => return clients.half_closed(&connection),
             ReadOutcome::Failed(error) => {

@@ -398,9 +398,14 @@ async fn read_tls(reactor: &Rc<Reactor>, peer: &Rc<Peer>, session: &RefCell<Sess
                 reactor.peers().received(reactor, peer, data);
             }
         };
-        let read =
-            tls::read(&peer.socket, session, &reactor.tls().ciphertext, peer.input(reactor), take)
-                .await;
+        let read = tls::read(
+            &peer.socket,
+            session,
+            (&reactor.tls().ciphertext, usize::MAX),
+            peer.input(reactor),
+            take,
+        )
+        .await;
         reactor.peers().write_snapshot_chunks(reactor, peer).await;
         match read {
             ReadOutcome::Some { filled: true } => futures_lite::future::yield_now().await,

@@ -3,12 +3,12 @@
 //! Waiting would not help, because only their clients can free them. The clients with many are refused first.
 
 use crate::node::MemoryBudget;
+use crate::rpc::limits::CALL_BYTES;
 use crate::rpc::transport::connection::{ConnId, Connection, Connections};
 use crate::rpc::{Core, ListenerKind, limits};
 
 /// The estimated memory of each kind. Keys are counted in addition.
 const CONNECTION_BYTES: usize = 8 << 10;
-const CALL_BYTES: usize = 1 << 10;
 const LEASE_BYTES: usize = 160;
 pub const WATCHER_BYTES: usize = 350;
 
@@ -16,14 +16,21 @@ pub const WATCHER_BYTES: usize = 350;
 const MODEST_BYTES: usize = 64 << 10;
 const MODEST_GRANTS_PER_SECOND: u32 = 10;
 const MODEST_CONNECTIONS_PER_HOST: usize = 64;
+/// More than one TLS record holds. While memory is short, reading stops before a connection has more.
+const UNCOUNTED_UNARY_CALLS: usize = 1_024;
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
 impl Connection {
+    /// Unary calls end by themselves, unless the client does not read its responses.
+    #[inline]
+    fn lasting_calls(&self) -> usize {
+        self.calls.len() - self.unary_calls().min(UNCOUNTED_UNARY_CALLS)
+    }
+
     /// Updates this connection's part of the memory of all streams and watchers, and returns it.
     #[inline]
     pub(crate) fn count_lasting(&mut self) -> usize {
-        // A unary call that waits for its response ends by itself.
-        let bytes = (self.calls.len() - self.waiting) * CALL_BYTES + self.key_bytes;
+        let bytes = self.lasting_calls() * CALL_BYTES + self.key_bytes;
         self.lasting.set(bytes);
         bytes
     }
@@ -40,7 +47,7 @@ impl Core {
     /// Like [`Core::admits_lasting`], for a new call. A connection may always have a few.
     #[inline]
     pub(crate) fn admits_call(&mut self, connection: &mut Connection) -> bool {
-        connection.calls.len() - connection.waiting < limits::FEW_CALLS
+        connection.lasting_calls() < limits::FEW_CALLS
             || self.admits_lasting(connection, CALL_BYTES)
     }
 

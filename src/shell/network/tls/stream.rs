@@ -20,11 +20,11 @@ pub enum ReadOutcome {
     Failed(String),
 }
 
-/// Reads from the socket once and decrypts the data into the buffer `input`. Calls `take` with each decrypted chunk.
+/// Reads up to `bytes_max` from the socket once, and decrypts the data into the buffer `input`. Calls `take` with each decrypted chunk.
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
-    ciphertext: &RefCell<Vec<u8>>,
+    (ciphertext, bytes_max): (&RefCell<Vec<u8>>, usize),
     input: &RefCell<Input>,
     mut take: impl FnMut(Bytes),
 ) -> ReadOutcome {
@@ -34,7 +34,8 @@ pub async fn read(
         // The buffer is shared by all connections, so everything that is read must be consumed within this poll.
         let mut ciphertext = ciphertext.borrow_mut();
         ciphertext.resize(READ_CHUNK_BYTES, 0);
-        let read = match ready!(socket.poll_read(context, &mut ciphertext)) {
+        let ciphertext = &mut ciphertext[..bytes_max.min(READ_CHUNK_BYTES)];
+        let read = match ready!(socket.poll_read(context, ciphertext)) {
             Ok(0) => return Poll::Ready(ReadOutcome::End),
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
