@@ -361,7 +361,7 @@ fn times_before_far_jumps_are_recorded_when_the_clock_repeats_them() {
 }
 
 #[test]
-fn jump_back_from_times_that_the_archive_has_missed_causes_a_warning_or_a_refusal() {
+fn jump_back_from_times_that_the_archive_has_missed_causes_a_warning() {
     use Fault::*;
     for down_ms in [HOUR_MS, YEAR_MS] {
         let mut cluster = Cluster::idle(1, 5_000);
@@ -372,7 +372,7 @@ fn jump_back_from_times_that_the_archive_has_missed_causes_a_warning_or_a_refusa
         let (ms, archive) = (cluster.clock_ms(), &mut cluster.run.world.archive);
         archive.now_ms = ms;
         let warning = archive.choose(Target::Time(ms - 3_000)).map(|it| it.warning);
-        assert_ne!(warning, Ok(None), "down for {down_ms} ms");
+        assert!(matches!(warning, Ok(Some(_))), "down for {down_ms} ms: {warning:?}");
     }
 }
 
