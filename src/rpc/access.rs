@@ -415,11 +415,12 @@ impl Core {
         if !self.is_auth_enabled() {
             return Ok(());
         }
-        // Reject anonymous callers first, so that they cannot spend the shared budget for key checks.
+        // Reject anonymous callers first, so that they cause no checks of keys.
         self.require_user(credentials)?;
         let before = self.node.applier.lease_keys_checked.get();
         let permitted = self.permit(credentials, |visit| access::lease_keep_alive(lease, visit));
-        self.charge_key_checks(self.node.applier.lease_keys_checked.get() - before);
+        let keys = self.node.applier.lease_keys_checked.get() - before;
+        self.node.applier.store.charge(keys * limits::KEY_CHECK_COST);
         permitted
     }
 

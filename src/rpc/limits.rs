@@ -125,10 +125,13 @@ pub const TOKEN_BYTES_FREE: usize = 512;
 /// lease is revoked). The limit is ample, because a client renews each lease only once per third of its TTL.
 pub const KEEP_ALIVE_QUEUE_MAX: usize = 1_024;
 
-/// Maximum number of per-key permission checks for lease keep-alives in one event-loop iteration. Renewing a lease
-/// requires permission on every key attached to it, so a keep-alive counts as the number of those keys, plus one.
-/// Keep-alives over the limit wait for the next iteration. Chosen so that the checks take one to two milliseconds.
-pub const KEEP_ALIVE_KEYS_PER_ITERATION: u64 = 10_000;
+/// The estimated memory of an unanswered lease renewal.
+pub const RENEWAL_BYTES: usize = 256;
+/// While all unanswered renewals take more than this, those of connections with more than an equal share wait. Chosen well
+/// below the node's limit on lease requests, beyond which they fail.
+pub const RENEWALS_BYTES_MAX: usize = 8_192 * RENEWAL_BYTES;
+/// The cost of checking the permission on one key of a lease that is renewed.
+pub const KEY_CHECK_COST: u64 = 150;
 
 /// Maximum size of a Range response that is built in one piece. A larger response is produced step by step from a read
 /// view (an unchanging version of the store). Chosen so that a list page of 500 Kubernetes objects usually fits.

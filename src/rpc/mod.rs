@@ -228,6 +228,7 @@ impl Server {
         let waiting = budget.client_share(limits::WAITING_CALLS_BYTES_MAX);
         self.connections.waiting.set_limit(waiting);
         self.connections.unary_calls.set_limit(waiting);
+        self.connections.renewals.set_limit(limits::RENEWALS_BYTES_MAX);
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
@@ -325,7 +326,6 @@ impl Server {
         core.turn_ms.store(now_ms, Relaxed);
         core.drained = false;
         core.reset_search_budget();
-        core.resume_keep_alives(&mut self.connections);
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
         core.run_waiting_writes(&mut self.connections);
@@ -444,7 +444,7 @@ impl Server {
     /// The time by which the next event-loop iteration (`turn`) must run, even if no input arrives.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let has_queued_work = core.lease.key_checks.is_awaited() || core.locks.searches.is_busy();
+        let has_queued_work = core.locks.searches.is_busy();
         let busy = core.drained || core.watch.is_behind || has_queued_work;
         if busy
             || core.reads.has_new()

@@ -3,9 +3,9 @@
 //! A unary call starts at once unless the [`Resource`] that it needs is saturated. Otherwise it waits in a flow of its
 //! connection ([`flows`]), and a [`FairQueue`] chooses the next flow. All work is counted in the unit of `store::cost`.
 //!
-//! Streamed responses and the requests of watch streams have a flow too ([`streams`]), and share the budget of the reads.
+//! Streamed responses and the requests of streams have a flow too ([`streams`]), and share the budget of the reads.
 //!
-//! Lease renewals, health checks and the messages of other members never wait here.
+//! Health checks and the messages of other members never wait here, and modest lease renewals go first.
 //!
 //! Invariant: a flow with jobs is in exactly one of the lists of [`Scheduler`].
 
@@ -240,7 +240,7 @@ impl Core {
 
     /// Runs `work`, charges it to this turn, and returns its cost.
     #[inline]
-    fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
+    pub(crate) fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
         let before = self.node.applier.store.cost();
         work(self);
         let cost = limits::CALL_COST + self.node.applier.store.cost().saturating_sub(before);

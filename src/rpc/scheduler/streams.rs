@@ -10,6 +10,7 @@ use rustc_hash::FxHashMap;
 use super::fair_queue::User;
 use super::{Class, FlowId, Scheduler};
 use crate::h2::StreamId;
+use crate::rpc::error::RpcError;
 use crate::rpc::streaming::SliceStatus;
 use crate::rpc::streaming::sorts::Sorts;
 use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
@@ -108,25 +109,22 @@ impl Core {
             Some(Call::Watch(call)) if call.long.is_some() => {
                 self.feed_large_watch_response(connections, key)
             }
-            Some(Call::Watch(_)) => self.serve_watch_request(connections, key),
-            Some(Call::KeepAlive(_)) => self.resume_unread_keep_alive(connections, key),
+            Some(Call::Watch(_) | Call::KeepAlive(_)) => self.serve_request(connections, key),
             _ => SliceStatus::Finished,
         }
     }
 
-    /// Handles the requests that have arrived on a watch stream, or holds the stream until it is its turn.
-    pub(crate) fn receive_watch_requests(&mut self, connections: &mut Connections, key: StreamKey) {
+    /// Handles the requests that have arrived on a watch or keep-alive stream, or holds the stream until it is its turn.
+    pub(crate) fn receive_requests(&mut self, connections: &mut Connections, key: StreamKey) {
         let mut status = SliceStatus::More;
-        while status == SliceStatus::More
-            && self.scheduler.reads.is_empty()
-            && self.has_room(Class::Read)
-            && !self.scheduler.streams.contains(key)
-        {
-            status = self.serve_watch_request(connections, key);
+        while status == SliceStatus::More && self.may_serve_at_once(connections, key) {
+            status = self.serve_request(connections, key);
         }
-        if status != SliceStatus::Finished
-            && let Some((connection, stream)) = connections.touch_stream(key)
-        {
+        let Some((connection, stream)) = connections.touch_stream(key) else { return };
+        if status != SliceStatus::Finished {
+            if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
+                call.is_held = true;
+            }
             // The result can be ignored: if the connection is over its limit, its next data is rejected.
             connection.hold(stream);
             self.identify(connection, stream);
@@ -134,32 +132,52 @@ impl Core {
         }
     }
 
-    /// Handles the next request of a watch stream, unless the client has too many responses to read.
+    /// The first renewals of a connection pass all waiting reads, but leave them half of the turn.
+    fn may_serve_at_once(&self, connections: &mut Connections, key: StreamKey) -> bool {
+        let scheduler = &self.scheduler;
+        let mut is_modest_renewal = || {
+            connections.stream(key).is_some_and(|(connection, stream)| {
+                matches!(connection.calls.get(&stream), Some(Call::KeepAlive(_)))
+                    && connection.renewals.bytes() < limits::FEW_CALLS * limits::RENEWAL_BYTES
+            })
+        };
+        !scheduler.streams.contains(key)
+            && match scheduler.has_reads() {
+                true => scheduler.spent < limits::TURN_COST / 2 && is_modest_renewal(),
+                false => self.has_room(Class::Read),
+            }
+    }
+
+    /// Handles the next request of a watch or keep-alive stream, unless it must wait.
+    fn serve_request(&mut self, connections: &mut Connections, key: StreamKey) -> SliceStatus {
+        let call = connections.stream(key).and_then(|(it, stream)| it.calls.get(&stream));
+        let result = match call {
+            Some(Call::KeepAlive(_)) => self.serve_renewal(connections, key),
+            _ => self.serve_watch_request(connections, key),
+        };
+        result.unwrap_or_else(|error| {
+            self.fail(connections, key.connection, key.stream, error);
+            SliceStatus::Finished
+        })
+    }
+
     fn serve_watch_request(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
-    ) -> SliceStatus {
+    ) -> Result<SliceStatus, RpcError> {
         let Some((connection, stream)) = connections.stream(key) else {
-            return SliceStatus::Finished;
+            return Ok(SliceStatus::Finished);
         };
         if connection.has_unread_responses(stream) {
-            return SliceStatus::Waits;
+            return Ok(SliceStatus::Waits);
         }
-        let result = match connection.next_message(stream) {
-            Ok(Some(message)) => {
-                let mut result = Ok(());
-                self.measure(|core| result = core.watch_request(connections, key, message));
-                result
-            }
-            Ok(None) => {
-                connections.touch(key.connection).into_iter().for_each(|it| it.release(stream));
-                return SliceStatus::Finished;
-            }
-            Err(status) => Err(status.into()),
+        let Some(message) = connection.next_message(stream)? else {
+            connections.touch(key.connection).into_iter().for_each(|it| it.release(stream));
+            return Ok(SliceStatus::Finished);
         };
-        let Err(error) = result else { return SliceStatus::More };
-        self.fail(connections, key.connection, stream, error);
-        SliceStatus::Finished
+        let mut result = Ok(());
+        self.measure(|core| result = core.watch_request(connections, key, message));
+        result.map(|()| SliceStatus::More)
     }
 }

@@ -403,7 +403,8 @@ fn keep_alive_permission_checks_are_spread_over_event_loop_iterations() {
     let modest = other.open(&mut fixture, KEEP_ALIVE, fields);
     other.send(&mut fixture, &frame(0, 1, modest, &renewal(8)));
     // The first iteration also answers the keep-alives that were checked before it began.
-    let per_turn = limits::KEEP_ALIVE_KEYS_PER_ITERATION as usize / KEYS + 1;
+    let per_turn =
+        ((limits::TURN_COST + limits::QUANTUM_COST) / limits::KEY_CHECK_COST) as usize / KEYS + 1;
     let mut answered = Vec::new();
     while answered.last() != Some(&count) {
         assert!(answered.len() < count, "{answered:?}");

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::fixture::frame;
+use super::fixture::{Fixture, frame};
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use crate::grpc;
 use crate::node::MemoryBudget;
@@ -13,6 +13,7 @@ use crate::proto::etcdserverpb::{
 };
 
 pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 pub fn create(key: String) -> WatchRequest {
     let create = WatchCreateRequest { key: key.into(), ..Default::default() };
@@ -110,7 +111,7 @@ fn requests_of_a_stream_wait_while_its_responses_are_not_read() {
     for is_watch in [true, false] {
         let mut flood = Flood::new(1);
         flood.time(0, GRANT, &LeaseGrantRequest { id: i64::MAX, ttl: 600 });
-        let path = if is_watch { WATCH } else { "/etcdserverpb.Lease/LeaseKeepAlive" };
+        let path = if is_watch { WATCH } else { KEEP_ALIVE };
         let stream = flood.peers[0].open(&mut flood.fixture, path, &[]);
         if is_watch {
             flood.repeat((0, stream), &create("a".into()), 1);
@@ -134,6 +135,42 @@ fn requests_of_a_stream_wait_while_its_responses_are_not_read() {
         let responses = flood.peers[0].answers[&stream].messages::<()>();
         assert_eq!(responses.len(), sent);
     }
+}
+
+#[test]
+fn flood_of_renewals_waits_and_lets_those_of_others_pass() {
+    let mut flood = Flood::new(5);
+    flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 600 });
+    let renewal = LeaseKeepAliveRequest { id: 1 };
+    let greedy = Vec::from_iter((0..80).map(|n| flood.stream(1 + n % 4, KEEP_ALIVE)));
+    greedy.iter().for_each(|stream| flood.repeat(*stream, &renewal, 1_000));
+    let modest = flood.stream(0, KEEP_ALIVE);
+    let count = |it: &Flood, (at, stream): (usize, u32)| {
+        it.peers[at].answers.get(&stream).map_or(0, |it| it.messages::<()>().len())
+    };
+    for sent in 1..=3 {
+        flood.repeat(modest, &renewal, 1);
+        assert!(flood.expect_turns_until(|it| count(it, modest) == sent) <= 3);
+        flood.expect_turns_until(|it| it.fixture.server.core.lease.keep_alives.len() < 4_000);
+    }
+    assert!(flood.time(0, RANGE, &get("a")) <= 3 && count(&flood, greedy[79]) < 1_000);
+    flood.expect_turns_until(|it| it.fixture.server.core.scheduler.streams.is_empty());
+    flood.expect_turns_until(|it| greedy.iter().all(|stream| count(it, *stream) == 1_000));
+}
+
+#[test]
+fn unanswered_renewals_share_one_limit() {
+    let mut fixture = Fixture::unready();
+    let mut peers = [(); 2].map(|()| fixture.connect());
+    let renewal = [0, 0, 0, 0, 2, 8, 1];
+    for (peer, (streams, count)) in peers.iter_mut().zip([(20, 1_000), (1, 50)]) {
+        for _ in 0..streams {
+            let stream = peer.open(&mut fixture, KEEP_ALIVE, &[]);
+            peer.send(&mut fixture, &frame(0, 0, stream, &renewal.repeat(count)));
+            fixture.turn();
+        }
+    }
+    assert_eq!(fixture.server.core.lease.keep_alives.len(), 8_193 + 50);
 }
 
 #[test]

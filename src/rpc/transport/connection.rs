@@ -83,7 +83,7 @@ impl Caller {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamKey {
     pub connection: ConnId,
-    stream: StreamId,
+    pub(crate) stream: StreamId,
 }
 
 impl StreamKey {
@@ -267,6 +267,8 @@ pub struct Connection {
     pub(crate) large: LargeRequests,
     /// The memory of the unary calls that wait for their response, without their requests.
     waiting: Share,
+    /// The memory of the unanswered lease renewals, also those of ended streams.
+    pub(crate) renewals: Share,
     /// The memory of the open streams and the watchers, as last counted.
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
@@ -632,6 +634,7 @@ pub struct Connections {
     pub output: Total,
     lasting: Total,
     pub unary_calls: Total,
+    pub renewals: Total,
 }
 
 impl Connections {
@@ -656,6 +659,7 @@ impl Connections {
             large: LargeRequests::default(),
             waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
+            renewals: self.renewals.share(),
             key_bytes: 0,
             grants: (0, 0),
             needs_leader: BTreeSet::new(),

@@ -280,12 +280,9 @@ impl Server {
         // These streams take their messages themselves, because they may have to pause between two of them.
         let key = StreamKey::new(id, stream);
         match connection.calls.get(&stream) {
-            Some(Call::KeepAlive(_)) => {
-                if let Err(error) = self.core.keep_alive(&mut self.connections, key) {
-                    self.fail(id, stream, error);
-                }
+            Some(Call::KeepAlive(_) | Call::Watch(_)) => {
+                self.core.receive_requests(&mut self.connections, key);
             }
-            Some(Call::Watch(_)) => self.core.receive_watch_requests(&mut self.connections, key),
             _ => {
                 if !self.messages(id, stream) {
                     self.await_message(id, stream, bytes);
@@ -587,7 +584,6 @@ impl Core {
         match call {
             Call::Watch(call) => self.end_watches(key, call),
             Call::LockOrElection(call) => self.abandon_lock_call(*call),
-            Call::KeepAlive(call) => self.abandon_keep_alive(&call),
             // Remove it now: the list is short, and its entries count towards `BACKUPS_MAX`.
             Call::Snapshot(_) => self.maintenance.backups.retain(|other| *other != key),
             Call::Open(_)
@@ -596,6 +592,7 @@ impl Core {
             | Call::LargeRange(_)
             | Call::HealthWatch
             | Call::Reflection(_)
+            | Call::KeepAlive(_)
             | Call::Plain(_) => {}
         }
     }

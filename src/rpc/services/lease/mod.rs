@@ -24,7 +24,6 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
-use keep_alive::KeyCheckBudget;
 
 /// Field number of `keys` in a `LeaseTimeToLiveResponse`.
 const TIME_TO_LIVE_KEYS: u8 = 5;
@@ -57,7 +56,6 @@ pub(crate) struct Service {
     pub keep_alives: FxHashMap<u64, StreamKey>,
     /// The LeaseTimeToLive calls that the leader has not answered yet, by request ID.
     pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
-    pub key_checks: KeyCheckBudget,
 }
 
 impl Core {
