@@ -41,7 +41,7 @@ pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Res
         let field = &message.fields[*index];
         // If a singular field occurs more than once, the last value wins.
         let shown = if field.repeated { values } else { &values[values.len() - 1..] };
-        if !field.repeated && field.oneof.is_none() && shown[0].1.is_zero() {
+        if shown[0].1.is_omitted(field) {
             continue;
         }
         if !std::mem::take(&mut first) {
@@ -67,7 +67,7 @@ pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Res
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Value<'a> {
+pub(super) enum Value<'a> {
     Varint(u64),
     Bytes(&'a [u8]),
     Message(&'a [u8]),
@@ -75,18 +75,22 @@ enum Value<'a> {
 
 impl Value<'_> {
     /// Whether this is a zero value, which is omitted from the JSON. A nested message is never omitted, even if empty.
-    fn is_zero(&self) -> bool {
-        match self {
+    pub(super) fn is_omitted(&self, field: &Field) -> bool {
+        let is_zero = match self {
             Value::Varint(value) => *value == 0,
             Value::Bytes(value) => value.is_empty(),
             Value::Message(_) => false,
-        }
+        };
+        is_zero && !field.repeated && field.oneof.is_none()
     }
 }
 
 /// Decodes the fields of the protobuf message `bytes`. `known` lists the fields that the message type defines. Returns
 /// each value with the index of its field in `known`, and skips unknown fields.
-fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<'a>)>, Malformed> {
+pub(super) fn fields<'a>(
+    known: &[Field],
+    mut bytes: &'a [u8],
+) -> Result<Vec<(usize, Value<'a>)>, Malformed> {
     let mut found = Vec::new();
     while bytes.has_remaining() {
         let (number, wire) = decode_key(&mut bytes).map_err(|_| Malformed)?;
@@ -135,7 +139,7 @@ fn packed<'a>(
     Ok(())
 }
 
-fn value(
+pub(super) fn value(
     field: &Field,
     value: &Value<'_>,
     escape: Escape,

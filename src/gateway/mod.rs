@@ -5,6 +5,7 @@ mod compat;
 mod decode;
 mod encode;
 pub mod mux;
+mod parts;
 mod paths;
 mod scan;
 #[cfg(test)]
@@ -15,6 +16,7 @@ use crate::proto::schema::{MESSAGES, Method};
 
 pub use compat::*;
 pub use encode::{Escape, Malformed, string};
+pub(crate) use parts::Parts;
 pub use paths::{Route, route};
 use scan::Values;
 

@@ -299,3 +299,36 @@ fn json_conversion_never_panics_on_random_input() {
         let _ = encode::message(index, &bytes, Escape::Html, &mut String::new());
     }
 }
+
+fn with_prefix(message: &[u8]) -> Vec<u8> {
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
+}
+
+#[test]
+fn parts_of_any_size_give_the_json_of_the_whole_message() {
+    let header = Some(ResponseHeader { revision: 1 << 40, ..Default::default() });
+    let kv = KeyValue { key: "k".into(), value: vec![7; 300].into(), ..Default::default() };
+    let kvs = vec![kv.clone(), KeyValue::default(), kv.clone()];
+    let range = RangeResponse { header, kvs, more: true, count: 3 };
+    let event = Event { r#type: 1, kv: Some(kv.clone()), prev_kv: Some(kv) };
+    let (events, cancel_reason) = (vec![event; 2], "<é>".into());
+    let watch = WatchResponse { header, events, cancel_reason, ..Default::default() };
+    for (path, message) in [
+        ("/v3/kv/range", range.encode_to_vec()),
+        ("/v3/kv/range", Vec::new()),
+        ("/v3/watch", watch.encode_to_vec()),
+    ] {
+        let method = method(path);
+        let whole = if method.server_streams { streamed } else { response }(method, &message);
+        let framed = with_prefix(&message);
+        let mut parts = Parts::new(method);
+        for size in 1..=framed.len() {
+            let json: Result<String, _> = framed.chunks(size).map(|it| parts.push(it)).collect();
+            assert_eq!((json, parts.is_within_message()), (whole.clone(), false), "{size}");
+        }
+    }
+    // A field beyond its message, a list that continues after another field, and an endless varint.
+    for bad in [&[0x12, 9][..], &[0x12, 0, 0x18, 1, 0x12, 0], &[0x18, 0x80]] {
+        assert_eq!(Parts::new(method("/v3/kv/range")).push(&with_prefix(bad)), Err(Malformed));
+    }
+}

@@ -268,13 +268,8 @@ pub const HTTP1_CHUNK_LINE_MAX_BYTES: usize = 4 << 10;
 /// is for field names, white space and escapes.
 pub const JSON_BYTES_PER_BYTE: usize = 2;
 
-/// Maximum size of one large response in the JSON gateway. The gateway must buffer the whole response, because it can
-/// only convert a complete message to JSON. Chosen to equal the output limit of a connection.
-pub const GATEWAY_RESPONSE_MAX_BYTES: usize = CONNECTION_OUTPUT_MAX_BYTES;
-
-/// Maximum total size of all responses that the JSON gateway buffers. Beyond it, calls fail with `too many requests`.
-/// Chosen to hold two responses of the maximum size.
-pub const GATEWAY_RESPONSES_MAX_BYTES: usize = 2 * GATEWAY_RESPONSE_MAX_BYTES;
+/// The cost of producing a byte of JSON.
+pub const JSON_BYTE_COST: u64 = 3;
 
 /// Maximum number of lock and election calls in progress. Chosen to bound memory: each call needs a watcher and a few
 /// hundred bytes.

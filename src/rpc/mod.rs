@@ -80,7 +80,7 @@ use crate::raft::NodeId;
 use crate::store::Corruption;
 use encode::Header;
 use http::debug::Traces;
-use http::gateway::GatewayBuffers;
+use http::gateway::JsonCost;
 use metrics::Count;
 use reads::Reads;
 use scheduler::Scheduler;
@@ -155,7 +155,7 @@ struct Core {
     stopping: bool,
     /// Whether the member accepts connections although it is not ready yet. Status is then the only RPC that it serves.
     is_early: bool,
-    gateway_buffers: GatewayBuffers,
+    json_cost: JsonCost,
     output: Output,
     /// Outgoing messages for other members, queued until the networking code collects them with `take_messages`.
     messages: Vec<(NodeId, PeerMessage)>,
@@ -204,7 +204,7 @@ impl Server {
                 read_jobs: ReadJobQueue::default(),
                 stopping: false,
                 is_early: false,
-                gateway_buffers: GatewayBuffers::default(),
+                json_cost: JsonCost::default(),
                 output: Output::default(),
                 messages: Vec::new(),
                 peers_changed: true,
@@ -232,9 +232,6 @@ impl Server {
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
-        // Calls beyond this limit fail instead of waiting, so it shrinks later than the others.
-        let gateway = 4 * budget.client_share(limits::GATEWAY_RESPONSES_MAX_BYTES);
-        self.core.gateway_buffers.limit.set(gateway.min(limits::GATEWAY_RESPONSES_MAX_BYTES));
     }
 
     /// Whether the member is ready to serve clients. Normally it is ready once the cluster has a leader that has

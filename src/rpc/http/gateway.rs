@@ -11,9 +11,9 @@ use bytes::Bytes;
 
 use super::host_check::HostCheck;
 use super::{Fields, Request, Response, header_block};
-use crate::gateway::{self, Requests, Route};
+use crate::gateway::{self, Parts, Requests, Route};
 use crate::grpc::{self, Code, Counted};
-use crate::h2::StreamId;
+use crate::h2::{ErrorCode, StreamId};
 use crate::proto::schema;
 use crate::rpc::encode::Message;
 use crate::rpc::error::{self, RpcError};
@@ -42,6 +42,7 @@ pub struct GatewayCall {
     /// Whether the HTTP response headers of this call have been sent.
     started: bool,
     parts: Parts,
+    cost: JsonCost,
     /// Bytes of request headers that the call keeps in memory.
     header_bytes: usize,
     /// The `Content-Length` of the request.
@@ -52,49 +53,13 @@ pub struct GatewayCall {
     counted: usize,
 }
 
-/// Total bytes of all responses that the gateway is buffering.
-#[derive(Clone, Default)]
-pub struct GatewayBuffers {
-    bytes: Rc<Cell<usize>>,
-    pub limit: Rc<Cell<usize>>,
-}
-
-/// A buffer that collects the chunks of one large protobuf response, because only a whole message can be converted to
-/// JSON. The collected bytes count towards the server-wide limit on buffered gateway responses until this buffer is
-/// dropped.
-struct Parts {
-    bytes: Vec<u8>,
-    all: GatewayBuffers,
-}
-
-impl Parts {
-    fn push(&mut self, bytes: &[u8]) -> Result<(), RpcError> {
-        if self.bytes.len() + bytes.len() > limits::GATEWAY_RESPONSE_MAX_BYTES {
-            return Err(TOO_LARGE);
-        }
-        let all = self.all.bytes.get() + bytes.len();
-        let is_alone = self.all.bytes.get() == self.bytes.len();
-        if all > self.all.limit.get() && !is_alone {
-            return Err(FULL);
-        }
-        self.all.bytes.set(all);
-        self.bytes.extend_from_slice(bytes);
-        Ok(())
-    }
-}
-
-impl Drop for Parts {
-    fn drop(&mut self) {
-        self.all.bytes.set(self.all.bytes.get() - self.bytes.len());
-    }
-}
+/// The cost (`store::cost`) of all conversions to JSON so far.
+pub type JsonCost = Rc<Cell<u64>>;
 
 const METHOD_NOT_ALLOWED: RpcError = RpcError::new(Code::Unimplemented, "Method Not Allowed");
 const NOT_FOUND: RpcError = RpcError::new(Code::NotFound, "Not Found");
 const MALFORMED: RpcError = RpcError::new(Code::Internal, "failed to marshal a message");
-const TOO_LARGE: RpcError =
-    RpcError::new(Code::ResourceExhausted, "the answer is too large for the gateway: use a limit");
-/// The error for a gateway call that exceeds a limit on buffered requests or responses. etcd has no such limits. The
+/// The error for a gateway call that exceeds a limit on buffered requests. etcd has no such limits. The
 /// gRPC code maps to HTTP status 429.
 const FULL: RpcError = RpcError::new(Code::ResourceExhausted, "etcdserver: too many requests");
 const JSON: (&str, &str) = ("Content-Type", "application/json");
@@ -172,7 +137,8 @@ impl Server {
             input_ended: false,
             is_websocket,
             started: false,
-            parts: Parts { bytes: Vec::new(), all: self.core.gateway_buffers.clone() },
+            parts: Parts::new(method),
+            cost: self.core.json_cost.clone(),
             header_bytes,
             body_bytes,
             deadline_ms: now_ms.saturating_add(timeout_ms.unwrap_or(u64::MAX)),
@@ -358,6 +324,11 @@ impl GatewayCall {
         self.refused = Some(error);
     }
 
+    fn charged(&self, json: String) -> String {
+        self.cost.set(self.cost.get() + json.len() as u64 * limits::JSON_BYTE_COST);
+        json
+    }
+
     /// Counts the request bytes that this call buffers. Returns both the previous count and the new one, so that the
     /// connection can adjust its total by the difference.
     pub fn count_kept(&mut self) -> Counted {
@@ -418,7 +389,8 @@ impl Connection {
     pub fn gateway_finish_unary(&mut self, stream: StreamId, result: Result<Message, RpcError>) {
         let Some(call) = self.gateway.get(&stream) else { return };
         let result = result.and_then(|message| {
-            gateway::response(call.method, message.body()).map_err(|_| MALFORMED)
+            let json = gateway::response(call.method, message.body()).map_err(|_| MALFORMED)?;
+            Ok(call.charged(json))
         });
         match result {
             Err(error) if call.method.server_streams => {
@@ -454,6 +426,7 @@ impl Connection {
         let Some(call) = self.gateway.get(&stream) else { return };
         match gateway::streamed(call.method, message.body()) {
             Ok(line) => {
+                let line = call.charged(line);
                 // The headers wait for the first message, so that an earlier error can still set the HTTP status.
                 self.gateway_begin(stream, 200, true);
                 self.send_chunk(stream, line.into_bytes());
@@ -503,19 +476,33 @@ impl Connection {
         self.begin_response(stream, status, &fields);
     }
 
-    /// Buffers a part of the response message of a unary call.
+    /// Sends a part of a response message.
     pub fn gateway_part(&mut self, stream: StreamId, bytes: &[u8]) -> Result<(), RpcError> {
-        self.gateway.get_mut(&stream).map_or(Ok(()), |call| call.parts.push(bytes))
+        let Some(call) = self.gateway.get_mut(&stream) else { return Ok(()) };
+        let json = call.parts.push(bytes).map_err(|_| MALFORMED)?;
+        let (json, is_last) = (call.charged(json), !call.parts.is_within_message());
+        if json.is_empty() {
+            return Ok(());
+        }
+        if !call.started {
+            self.gateway_begin(stream, 200, true);
+        }
+        match self.sender() {
+            Sender::Http1(http1) => http1.part(json.as_bytes(), is_last),
+            _ => self.send_chunk(stream, json.into_bytes()),
+        }
+        Ok(())
     }
 
     pub fn gateway_finish_stream(&mut self, stream: StreamId, result: Result<(), RpcError>) {
         let Some(call) = self.gateway.get(&stream) else { return };
         // A unary call ends here if its response was produced in parts, or if it failed.
-        if !call.method.server_streams {
-            let message = call.parts.bytes.get(grpc::PREFIX_LEN..).unwrap_or_default();
-            let encode = || gateway::response(call.method, message).map_err(|_| MALFORMED);
-            let result = result.and_then(|()| encode());
-            return self.gateway_respond(stream, result);
+        let is_unary = !call.method.server_streams;
+        if is_unary && !call.started {
+            return self.gateway_respond(stream, result.and(Err(MALFORMED)));
+        }
+        if call.parts.is_within_message() || (is_unary && result.is_err()) {
+            return self.reset(stream, ErrorCode::INTERNAL_ERROR);
         }
         if let Err(error) = &result {
             let code = error.code as u8;

@@ -62,6 +62,8 @@ pub struct Connection {
     released: bool,
     /// The frame parser, if the connection was upgraded to a WebSocket.
     websocket: Option<Frames>,
+    /// Whether a WebSocket message has been sent in part.
+    is_within_message: bool,
     closed: bool,
 }
 
@@ -79,6 +81,7 @@ impl Default for Connection {
             held: false,
             released: false,
             websocket: None,
+            is_within_message: false,
             closed: false,
         }
     }
@@ -422,13 +425,19 @@ impl Connection {
     }
 
     pub fn chunk(&mut self, bytes: &[u8]) {
+        self.part(bytes, true);
+    }
+
+    /// Like [`Connection::chunk`], but a WebSocket message continues up to its last part.
+    pub(super) fn part(&mut self, bytes: &[u8], is_last: bool) {
         // An empty chunk would end the response.
         if bytes.is_empty() {
             return;
         }
         if self.websocket.is_some() {
             let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-            return websocket::text(line, &mut self.output);
+            let is_first = !std::mem::replace(&mut self.is_within_message, !is_last);
+            return websocket::text(line, (is_first, is_last), &mut self.output);
         }
         if self.is_http10 {
             return self.output.extend_from_slice(bytes);

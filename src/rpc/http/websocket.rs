@@ -9,6 +9,7 @@ use sha1::{Digest, Sha1};
 /// The constant that is appended to the client's `Sec-WebSocket-Key` to compute `Sec-WebSocket-Accept` (RFC 6455).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
+const CONTINUATION: u8 = 0;
 const TEXT: u8 = 1;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
@@ -128,22 +129,24 @@ fn unmask(data: &mut [u8], mask: [u8; 4], at: usize) {
 }
 
 /// Appends a text frame.
-pub fn text(message: &[u8], out: &mut BytesMut) {
-    frame(TEXT, message, out);
+/// Appends a part of a text message.
+pub fn text(part: &[u8], (is_first, is_last): (bool, bool), out: &mut BytesMut) {
+    let opcode = if is_first { TEXT } else { CONTINUATION };
+    frame(if is_last { FINAL | opcode } else { opcode }, part, out);
 }
 
 pub fn pong(payload: &[u8], out: &mut BytesMut) {
-    frame(PONG, payload, out);
+    frame(FINAL | PONG, payload, out);
 }
 
 /// Appends a close frame with a status code.
 pub fn close(status: u16, out: &mut BytesMut) {
-    frame(CLOSE, &status.to_be_bytes(), out);
+    frame(FINAL | CLOSE, &status.to_be_bytes(), out);
 }
 
-fn frame(opcode: u8, payload: &[u8], out: &mut BytesMut) {
+fn frame(first: u8, payload: &[u8], out: &mut BytesMut) {
     let len = payload.len();
-    out.extend_from_slice(&[FINAL | opcode]);
+    out.extend_from_slice(&[first]);
     // RFC 6455, 5.2 requires the shortest encoding of the length.
     match len {
         0..126 => out.extend_from_slice(&[len as u8]),

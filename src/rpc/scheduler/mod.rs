@@ -241,9 +241,10 @@ impl Core {
     /// Runs `work`, charges it to this turn, and returns its cost.
     #[inline]
     pub(crate) fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
-        let before = self.node.applier.store.cost();
+        let total = |core: &Core| core.node.applier.store.cost() + core.json_cost.get();
+        let before = total(self);
         work(self);
-        let cost = limits::CALL_COST + self.node.applier.store.cost().saturating_sub(before);
+        let cost = limits::CALL_COST + total(self).saturating_sub(before);
         self.scheduler.spent += cost;
         cost
     }

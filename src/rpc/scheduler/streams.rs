@@ -77,8 +77,9 @@ impl Core {
                 return (cost, true);
             }
             keys.rotate_left(1);
-            let before = self.scheduler.spent;
+            let (before, json_before) = (self.scheduler.spent, self.json_cost.get());
             let status = self.feed_stream(connections, key);
+            self.scheduler.spent += self.json_cost.get() - json_before;
             cost += self.scheduler.spent - before;
             waiting = if status == SliceStatus::Waits { waiting + 1 } else { 0 };
             if status == SliceStatus::Finished {

@@ -568,16 +568,9 @@ impl Sink<StreamKey> for StreamSink<'_> {
         let revision = if is_late { self.header.revision } else { revision };
         let header = Header { revision, ..self.header };
         let Some((connection, stream)) = self.connections.stream(to.stream) else { return };
-        let is_gateway = connection.is_gateway(stream);
         if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
-            let long = LargeWatchResponse::new(
-                to,
-                header,
-                events,
-                is_gateway,
-                self.fragment_bytes,
-                self.now_ms,
-            );
+            let long =
+                LargeWatchResponse::new(to, header, events, self.fragment_bytes, self.now_ms);
             call.long = Some(Box::new(long));
             self.long.push(to.stream);
         }

@@ -152,8 +152,7 @@ impl Core {
     ) {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::LargeRange(call)) = connection.forget(stream) else { return };
-        // The gateway sends nothing before its response is complete.
-        if !call.stall_timeout.has_started() || connection.is_gateway(stream) {
+        if !call.stall_timeout.has_started() {
             connections.refuse(call.caller.connection, stream, error);
         // Trailers cannot follow half a message, so the stream is reset.
         } else if call.is_read {

@@ -45,9 +45,6 @@ enum Form {
     /// The response is sent as one gRPC message, whose length prefix has been produced. Its events follow in chunks.
     Chunks,
     Fragments,
-    /// The response is collected in this message until it is complete, because the JSON gateway can only convert whole
-    /// messages.
-    Buffered(Message),
 }
 
 impl LargeWatchResponse {
@@ -55,16 +52,10 @@ impl LargeWatchResponse {
         to: Recipient<StreamKey>,
         header: Header,
         events: LongEvents,
-        is_gateway: bool,
         fragment_bytes: usize,
         now_ms: u64,
     ) -> LargeWatchResponse {
-        let form = match (is_gateway, to.fragment) {
-            // The gateway can only convert whole messages.
-            (true, _) => Form::Buffered(begin_message(&header, to.id)),
-            (false, true) => Form::Fragments,
-            (false, false) => Form::Measuring,
-        };
+        let form = if to.fragment { Form::Fragments } else { Form::Measuring };
         let streamed = StreamedResponse::new(
             WatchProducer { events, id: to.id, header, form, fragment_bytes },
             None,
@@ -129,14 +120,6 @@ impl Producer for WatchProducer {
                 }
                 output.cost += message.body_len();
                 output.message(message);
-                Ok(is_over)
-            }
-            Form::Buffered(message) => {
-                let bytes_max = limits::WRITTEN_SLICE_BYTES;
-                let is_over = self.events.write(reader, events_max, bytes_max, message.out())?;
-                if is_over {
-                    output.message(std::mem::replace(message, Message::with_capacity(0)));
-                }
                 Ok(is_over)
             }
         }
@@ -213,8 +196,10 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return SliceStatus::Finished;
         };
-        // Sending cannot fail: only the gateway limits partial messages, and it gets whole ones.
-        let _ = connection.send_slices(stream, output, false);
+        if let Err(error) = connection.send_slices(stream, output, false) {
+            self.reset_watch(connections, key, error.code);
+            return SliceStatus::Finished;
+        }
         let Some(long) = held else { return SliceStatus::More };
         self.metrics.sent(Method::Watch, 1);
         for message in long.held {

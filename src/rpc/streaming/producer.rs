@@ -150,7 +150,7 @@ impl Connection {
     }
 
     /// Sends the newly produced parts of a large response, preceded by the response headers if `starts` is set. Fails
-    /// if a buffer limit of the JSON gateway is exceeded.
+    /// if they cannot be converted to JSON.
     pub fn send_slices(
         &mut self,
         stream: StreamId,

@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::scheduler::Class;
 use crate::rpc::{ConnId, ListenerKind, limits};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use prost::Message;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -797,61 +797,75 @@ fn http1_keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
 }
 
 #[test]
-fn total_size_of_buffered_json_gateway_responses_is_limited() {
-    let mut fixture = Fixture::ready();
-    let mut peer = fixture.connect();
-    for key in 0..30 {
-        peer.call(&mut fixture, PUT, &put(&key.to_string(), 1_000_000));
+fn large_json_responses_are_converted_as_fast_as_the_client_reads() {
+    let mut fixture = filled(9_000);
+    let range = r#""key":"AA==","range_end":"AA==""#;
+    // These clients need no chunked encoding.
+    let start = |fixture: &mut Fixture, path: &str, body: String| {
+        let id = http1(fixture, &post(path, &body).replace("HTTP/1.1", "HTTP/1.0"));
         fixture.settle();
-    }
-    let range = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
-    // The responses grow one value at a time, so the limit is exceeded before any is complete.
-    let count = limits::GATEWAY_RESPONSES_MAX_BYTES / 15_000_000;
-    let ids: Vec<ConnId> = (0..count).map(|_| http1(&mut fixture, &range)).collect();
-    let mut refused = Vec::new();
-    for _ in 0..1_000 {
-        fixture.settle();
-        for id in &ids {
-            let answer = taken(&mut fixture, *id);
-            if answer.starts_with("HTTP/1.1 429 ") {
-                assert!(answer.ends_with(FULL), "{answer}");
-                refused.push(*id);
-            }
-        }
-        if !refused.is_empty() {
-            break;
-        }
-    }
-    assert!(!refused.is_empty() && refused.len() < count / 2, "{} of {count}", refused.len());
-    // Disconnecting releases the buffered responses.
-    for id in ids {
-        fixture.server.disconnect(id);
-    }
-    let page = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA==","limit":3}"#);
-    for _ in 0..2 {
-        let ids: Vec<ConnId> = (0..8).map(|_| http1(&mut fixture, &page)).collect();
-        for _ in 0..40 {
+        id
+    };
+    let list = start(&mut fixture, "/v3/kv/range", format!("{{{range}}}"));
+    let gone = start(&mut fixture, "/v3/kv/range", format!("{{{range}}}"));
+    let create = format!(r#"{{"create_request":{{{range},"prev_kv":true}}}}"#);
+    let watch = start(&mut fixture, "/v3/watch", create);
+    let delete =
+        format!(r#"{{"success":[{{"request_delete_range":{{{range},"prev_kv":true}}}}]}}"#);
+    let txn = start(&mut fixture, "/v3/kv/txn", delete);
+    (0..50).for_each(|_| fixture.settle());
+    fixture.server.disconnect(gone);
+    for (id, pointer) in [
+        (list, "/kvs"),
+        (watch, "/result/events"),
+        (txn, "/responses/0/response_delete_range/prev_kvs"),
+    ] {
+        let mut text = String::new();
+        for _ in 0..200 {
+            let part = taken(&mut fixture, id);
+            assert!(part.len() < 1 << 20, "{}", part.len());
+            text += &part;
             fixture.settle();
         }
-        for id in ids {
-            let answer = taken(&mut fixture, id);
-            assert!(answer.starts_with("HTTP/1.1 200 "), "{}", &answer[..answer.len().min(300)]);
-        }
+        assert!(text.starts_with("HTTP/1.1 200 "), "{pointer}");
+        let json: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
+        assert_eq!(json.pointer(pointer).unwrap().as_array().unwrap().len(), 9_000);
     }
-    // A single response can also exceed its limit.
-    for n in 0..limits::GATEWAY_RESPONSE_MAX_BYTES / 1_000_000 {
-        peer.call(&mut fixture, PUT, &put(&format!("key-{n}"), 1_000_000));
-        fixture.settle();
-    }
-    let id = http1(&mut fixture, &range);
-    for _ in 0..40 {
-        fixture.settle();
-    }
-    let answer = taken(&mut fixture, id);
-    assert!(answer.starts_with("HTTP/1.1 429 "), "{}", &answer[..answer.len().min(300)]);
-    assert!(answer.ends_with("too large for the gateway: use a limit\"}"), "{answer}");
     // The store releases read views at its next commit.
-    peer.call(&mut fixture, PUT, &put("a", 1));
+    fixture.connect().call(&mut fixture, PUT, &put("a", 1));
     fixture.settle();
     assert_eq!(fixture.server.node().applier.store.reader_count(), 0, "nothing is pinned any more");
+}
+
+#[test]
+fn large_websocket_message_is_sent_in_fragments() {
+    let mut fixture = filled(9_000);
+    let upgrade =
+        "GET /v3/watch HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nSec-WebSocket-Key: k\r\n\r\n";
+    let id = http1(&mut fixture, upgrade);
+    let create = br#"{"create_request":{"key":"AA==","range_end":"AA==","prev_kv":true}}"#;
+    let masked = [&[0x81, 0x80 | create.len() as u8, 0, 0, 0, 0][..], create].concat();
+    fixture.server.receive(id, masked.into(), fixture.now_ms);
+    fixture.settle();
+    taken(&mut fixture, id);
+    http1(&mut fixture, &post("/v3/kv/deleterange", r#"{"key":"AA==","range_end":"AA=="}"#));
+    let mut output = Vec::new();
+    for _ in 0..100 {
+        fixture.settle();
+        fixture.server.take_output(id, usize::MAX, &mut output);
+    }
+    let (mut rest, mut firsts, mut text) = (Bytes::from(output), Vec::new(), Vec::new());
+    while !rest.is_empty() {
+        firsts.push(rest.get_u8());
+        let len = match rest.get_u8() {
+            126 => rest.get_u16().into(),
+            127 => rest.get_u64() as usize,
+            len => len.into(),
+        };
+        text.extend(rest.split_to(len));
+    }
+    firsts.dedup();
+    assert_eq!(firsts, [0x01, 0x00, 0x80]);
+    let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
+    assert_eq!(json["result"]["events"].as_array().unwrap().len(), 9_000);
 }

@@ -352,5 +352,7 @@ fn only_reads_are_retryable_when_a_snapshot_interrupts_large_responses() {
     assert_eq!(saver.status(backup), (Some("14"), "etcdserver: leader changed"));
     let mut response = Vec::new();
     fixture.server.take_output(json, usize::MAX, &mut response);
-    assert!(response.starts_with(b"HTTP/1.1 503 "), "{}", String::from_utf8_lossy(&response));
+    // The missing last chunk shows that the response is incomplete.
+    assert!(response.starts_with(b"HTTP/1.1 200 ") && !response.ends_with(b"\r\n0\r\n\r\n"));
+    assert!(fixture.server.should_close(json));
 }

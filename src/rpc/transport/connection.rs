@@ -560,7 +560,7 @@ impl Connection {
         }
     }
 
-    /// Sends a part of a message. Fails if a limit of the JSON gateway is exceeded, which ends the call.
+    /// Sends a part of a message. Fails if it cannot be converted to JSON, which ends the call.
     pub fn send_bytes(&mut self, stream: StreamId, bytes: Vec<u8>) -> Result<(), RpcError> {
         if self.is_gateway(stream) {
             return self.gateway_part(stream, &bytes);
