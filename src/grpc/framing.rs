@@ -155,6 +155,22 @@ impl Decoder {
         self.message.map(|message| message.len)
     }
 
+    /// Whether [`Decoder::next_message`] will decompress a message, which can take a thousand times its size.
+    #[inline]
+    pub(crate) fn has_compressed_message(&self) -> bool {
+        if !self.accepts_gzip {
+            return false;
+        }
+        let mut bytes = Buf::chain(&self.partial[..], &self.rest[..]);
+        match self.message {
+            Some(prefix) => prefix.is_compressed && bytes.remaining() >= prefix.len,
+            None => {
+                bytes.try_get_u8() == Ok(1)
+                    && bytes.try_get_u32().is_ok_and(|len| bytes.remaining() >= len as usize)
+            }
+        }
+    }
+
     /// Whether the decoder holds no part of any message.
     pub fn is_between_messages(&self) -> bool {
         self.message.is_none() && self.partial.is_empty() && self.rest.is_empty()

@@ -268,6 +268,8 @@ pub const HTTP1_CHUNK_LINE_MAX_BYTES: usize = 4 << 10;
 /// is for field names, white space and escapes.
 pub const JSON_BYTES_PER_BYTE: usize = 2;
 
+/// The cost of decompressing a byte of a request.
+pub const INFLATED_BYTE_COST: u64 = 2;
 /// The cost of producing a byte of JSON.
 pub const JSON_BYTE_COST: u64 = 3;
 

@@ -114,6 +114,14 @@ impl Flows {
             && !self.large_messages.is_beyond_fair_share()
     }
 
+    /// Whether the jobs take too much memory for a further one of any size.
+    pub fn is_full(&self) -> bool {
+        self.memory.bytes() >= limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX
+            || self.large_messages.bytes() >= limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX
+            || self.memory.is_beyond_fair_share()
+            || self.large_messages.is_beyond_fair_share()
+    }
+
     /// Estimates the cost of a write of this many bytes from the earlier ones of its class.
     #[inline]
     pub fn estimate(&self, class: Class, bytes: usize) -> u32 {

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use super::fair_queue::User;
@@ -13,7 +14,9 @@ use crate::h2::StreamId;
 use crate::rpc::error::RpcError;
 use crate::rpc::streaming::SliceStatus;
 use crate::rpc::streaming::sorts::Sorts;
-use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
+use crate::rpc::transport::connection::{
+    Call, ConnId, Connection, Connections, Protocol, StreamKey,
+};
 use crate::rpc::{Core, limits};
 
 #[derive(Default)]
@@ -110,12 +113,14 @@ impl Core {
             Some(Call::Watch(call)) if call.long.is_some() => {
                 self.feed_large_watch_response(connections, key)
             }
-            Some(Call::Watch(_) | Call::KeepAlive(_)) => self.serve_request(connections, key),
+            Some(Call::Watch(_) | Call::KeepAlive(_) | Call::Open(_)) => {
+                self.serve_request(connections, key)
+            }
             _ => SliceStatus::Finished,
         }
     }
 
-    /// Handles the requests that have arrived on a watch or keep-alive stream, or holds the stream until it is its turn.
+    /// Handles the requests that have arrived on a stream, or holds the stream until it is its turn.
     pub(crate) fn receive_requests(&mut self, connections: &mut Connections, key: StreamKey) {
         let mut status = SliceStatus::More;
         while status == SliceStatus::More && self.may_serve_at_once(connections, key) {
@@ -128,6 +133,12 @@ impl Core {
             }
             // The result can be ignored: if the connection is over its limit, its next data is rejected.
             connection.hold(stream);
+            // Otherwise each chunk or WebSocket message would have to wait for its own turn.
+            if matches!(connection.protocol, Protocol::Http1(_))
+                && connection.buffered_bytes < limits::HTTP1_INPUT_MAX_BYTES
+            {
+                connection.release(stream);
+            }
             self.identify(connection, stream);
             self.scheduler.add_stream(connection, stream);
         }
@@ -149,17 +160,45 @@ impl Core {
             }
     }
 
-    /// Handles the next request of a watch or keep-alive stream, unless it must wait.
+    /// Handles the next request of a stream, unless it must wait.
     fn serve_request(&mut self, connections: &mut Connections, key: StreamKey) -> SliceStatus {
         let call = connections.stream(key).and_then(|(it, stream)| it.calls.get(&stream));
         let result = match call {
             Some(Call::KeepAlive(_)) => self.serve_renewal(connections, key),
+            Some(Call::Open(_)) => self.serve_compressed_request(connections, key),
             _ => self.serve_watch_request(connections, key),
         };
         result.unwrap_or_else(|error| {
             self.fail(connections, key.connection, key.stream, error);
             SliceStatus::Finished
         })
+    }
+
+    /// Starts a call whose only request is complete, unless the requests that the client has waiting take too much memory.
+    fn serve_compressed_request(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+    ) -> Result<SliceStatus, RpcError> {
+        let Some((connection, stream)) = connections.touch_stream(key) else {
+            return Ok(SliceStatus::Finished);
+        };
+        if connection.flows.is_full() {
+            return Ok(SliceStatus::Waits);
+        }
+        let message = connection.next_message(stream);
+        // A message may fail at the limit of its size.
+        let bytes = message
+            .as_ref()
+            .map_or(self.message_bytes_max(), |it| it.as_ref().map_or(0, Bytes::len));
+        self.scheduler.charge(bytes as u64 * limits::INFLATED_BYTE_COST);
+        connection.release(stream);
+        if let Some(message) = message? {
+            self.message(connections, key.connection, stream, message, None);
+            // The node may already have had its part of this turn.
+            self.drained = true;
+        }
+        Ok(SliceStatus::Finished)
     }
 
     fn serve_watch_request(

@@ -1,5 +1,8 @@
 //! Streams with much work share the scheduler's budget with all other reads.
 
+use std::io::Write;
+
+use flate2::write::GzEncoder;
 use prost::Message;
 
 use super::fixture::{Fixture, frame};
@@ -11,6 +14,7 @@ use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest,
     WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use crate::rpc::{ListenerKind, limits};
 
 pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -200,4 +204,40 @@ fn periodic_progress_notifications_are_spread_over_turns() {
     flood.fixture.now_ms += 600_000;
     let is_notified = |it: &Flood| streams.iter().all(|at| it.responses(*at).len() == 2_000);
     assert!(flood.expect_turns_until(is_notified) >= 4);
+}
+
+#[test]
+fn compressed_requests_are_decompressed_in_turns_and_within_the_budget() {
+    let mut flood = Flood::new(2);
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::best());
+    encoder.write_all(&put("large", vec![0; 1_000_000]).encode_to_vec()).unwrap();
+    let message = encoder.finish().unwrap();
+    let framed = [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    for n in 0..100 {
+        let Flood { fixture, peers, open, .. } = &mut flood;
+        let stream = peers[0].open(fixture, PUT, &[(b"grpc-encoding", b"gzip")]);
+        let (first, last) = framed.split_at(n % 8);
+        peers[0].send(fixture, &[frame(0, 0, stream, first), frame(0, 1, stream, last)].concat());
+        open.push((0, stream));
+    }
+    let waiting = |it: &Flood| it.fixture.server.connections.large_messages.bytes();
+    assert!(waiting(&flood) < 4 << 20);
+    assert!(flood.time(1, RANGE, &get("a")) <= 3);
+    flood.expect_turns_until(|it| {
+        assert!(waiting(it) < 10 << 20);
+        it.open.is_empty()
+    });
+}
+
+#[test]
+fn held_requests_of_an_http1_stream_share_a_turn() {
+    let mut flood = Flood::new(1);
+    let server = &mut flood.fixture.server;
+    let id = server.connect(ListenerKind::Client, 0).unwrap();
+    let head = "POST /v3/watch HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let chunk = "21\r\n{\"create_request\":{\"key\":\"YQ==\"}}\r\n";
+    server.core.scheduler.charge(limits::TURN_COST);
+    server.receive(id, [head, &chunk.repeat(200)].concat().into(), flood.fixture.now_ms);
+    (0..2).for_each(|_| flood.turn());
+    assert_eq!(flood.watchers(), 200);
 }

@@ -89,7 +89,7 @@ impl Server {
         }
         // No size check is needed: a frame is far smaller than the lowest message limit.
         data.advance(grpc::PREFIX_LEN);
-        self.message(id, stream, data, Some(decoded));
+        self.core.message(&mut self.connections, id, stream, data, Some(decoded));
     }
 
     /// Parses and handles the buffered input of an HTTP/1.1 connection. It stops when no input is left, or when the
@@ -283,6 +283,9 @@ impl Server {
             Some(Call::KeepAlive(_) | Call::Watch(_)) => {
                 self.core.receive_requests(&mut self.connections, key);
             }
+            Some(Call::Open(call)) if call.decoder.has_compressed_message() => {
+                self.core.receive_requests(&mut self.connections, key);
+            }
             _ => {
                 if !self.messages(id, stream) {
                     self.await_message(id, stream, bytes);
@@ -296,7 +299,9 @@ impl Server {
         let mut has_some = false;
         while let Some(connection) = self.connections.get(id) {
             match connection.next_message(stream) {
-                Ok(Some(message)) => self.message(id, stream, message, None),
+                Ok(Some(message)) => {
+                    self.core.message(&mut self.connections, id, stream, message, None)
+                }
                 Ok(None) => break,
                 // `fail` removes the call, so the next pass ends the loop.
                 Err(status) => self.fail(id, stream, status.into()),
@@ -304,81 +309,6 @@ impl Server {
             has_some = true;
         }
         has_some
-    }
-
-    /// Passes one complete request message to the handler of its method.
-    fn message(
-        &mut self,
-        id: ConnId,
-        stream: StreamId,
-        message: Bytes,
-        decoded: Option<DecodedRequest>,
-    ) {
-        let Some(connection) = self.connections.get(id) else { return };
-        let mut client_deadline_ms = NEVER_MS;
-        let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
-            Some(Call::Open(call)) => {
-                client_deadline_ms = call.client_deadline_ms;
-                (call.method, call.deadline_ms, call.is_clients_deadline)
-            }
-            Some(Call::Reflection(call)) => (call.method, NEVER_MS, false),
-            // Only the first message of a unary or server-streaming call counts.
-            _ => return,
-        };
-        let since_ms = self.core.now_ms;
-        self.core.scheduler.received += limits::CALL_COST;
-        self.core.metrics.received(method);
-        let tag = self.core.note_request(connection, stream, method, &message);
-        let mut caller = Caller {
-            connection: id,
-            stream,
-            method,
-            deadline_ms,
-            is_clients_deadline,
-            since_ms,
-            tag,
-            class: Class::Other,
-            cost: 0,
-            is_one_of_few: connection.calls.len() <= limits::FEW_CALLS,
-        };
-        // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
-        let arrived = connection.large.remove(stream);
-        if let Some(arrived) = &arrived {
-            client_deadline_ms = client_deadline_ms.min(arrived.client_deadline_ms);
-            // Time spent on waiting and uploading does not count towards the request timeout.
-            caller = self.core.after_waiting(caller, client_deadline_ms);
-        }
-        let is_large = arrived.is_some() || message.len() > LARGE_REQUEST_BYTES;
-        let result = match method {
-            Method::RangeStream => self.core.range_stream(&mut self.connections, caller, message),
-            Method::Snapshot => self.core.snapshot(&mut self.connections, caller, message),
-            Method::HealthWatch => self.core.health_watch(&mut self.connections, caller, message),
-            Method::Reflection | Method::ReflectionAlpha => {
-                self.core.reflect(&mut self.connections, caller, message)
-            }
-            Method::Leader | Method::Observe => {
-                self.core.start_lock_call(&mut self.connections, caller, message)
-            }
-            _ if is_large && !method.is_lock_or_election() => {
-                connection.wait(stream);
-                let (core, connections) = (&mut self.core, &mut self.connections);
-                return core.call_large(
-                    connections,
-                    caller,
-                    client_deadline_ms,
-                    message,
-                    decoded,
-                    arrived,
-                );
-            }
-            _ => {
-                connection.wait(stream);
-                return self.core.call(&mut self.connections, caller, message, decoded);
-            }
-        };
-        if let Err(error) = result {
-            self.fail(id, stream, error);
-        }
     }
 
     /// Handles the client's half-close of a stream. If the call's request message has not arrived completely by now,
@@ -392,6 +322,8 @@ impl Server {
         }
         let Some(connection) = self.connections.get(id) else { return };
         match connection.calls.get_mut(&stream) {
+            // The scheduler will serve this message.
+            Some(Call::Open(call)) if call.decoder.has_compressed_message() => {}
             Some(Call::Open(call)) => {
                 let status = grpc::Status::end_of_request(call.decoder.is_within_message());
                 self.fail(id, stream, status.into());
@@ -548,6 +480,79 @@ impl Core {
             client_deadline_ms,
         };
         Ok((call, wants_leader))
+    }
+
+    /// Passes one complete request message to the handler of its method.
+    pub(in crate::rpc) fn message(
+        &mut self,
+        connections: &mut Connections,
+        id: ConnId,
+        stream: StreamId,
+        message: Bytes,
+        decoded: Option<DecodedRequest>,
+    ) {
+        let Some(connection) = connections.get(id) else { return };
+        let mut client_deadline_ms = NEVER_MS;
+        let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
+            Some(Call::Open(call)) => {
+                client_deadline_ms = call.client_deadline_ms;
+                (call.method, call.deadline_ms, call.is_clients_deadline)
+            }
+            Some(Call::Reflection(call)) => (call.method, NEVER_MS, false),
+            // Only the first message of a unary or server-streaming call counts.
+            _ => return,
+        };
+        let since_ms = self.now_ms;
+        self.scheduler.received += limits::CALL_COST;
+        self.metrics.received(method);
+        let tag = self.note_request(connection, stream, method, &message);
+        let mut caller = Caller {
+            connection: id,
+            stream,
+            method,
+            deadline_ms,
+            is_clients_deadline,
+            since_ms,
+            tag,
+            class: Class::Other,
+            cost: 0,
+            is_one_of_few: connection.calls.len() <= limits::FEW_CALLS,
+        };
+        // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
+        let arrived = connection.large.remove(stream);
+        if let Some(arrived) = &arrived {
+            client_deadline_ms = client_deadline_ms.min(arrived.client_deadline_ms);
+            // Time spent on waiting and uploading does not count towards the request timeout.
+            caller = self.after_waiting(caller, client_deadline_ms);
+        }
+        let is_large = arrived.is_some() || message.len() > LARGE_REQUEST_BYTES;
+        let result = match method {
+            Method::RangeStream => self.range_stream(connections, caller, message),
+            Method::Snapshot => self.snapshot(connections, caller, message),
+            Method::HealthWatch => self.health_watch(connections, caller, message),
+            Method::Reflection | Method::ReflectionAlpha => {
+                self.reflect(connections, caller, message)
+            }
+            Method::Leader | Method::Observe => self.start_lock_call(connections, caller, message),
+            _ if is_large && !method.is_lock_or_election() => {
+                connection.wait(stream);
+                return self.call_large(
+                    connections,
+                    caller,
+                    client_deadline_ms,
+                    message,
+                    decoded,
+                    arrived,
+                );
+            }
+            _ => {
+                connection.wait(stream);
+                return self.call(connections, caller, message, decoded);
+            }
+        };
+        if let Err(error) = result {
+            self.fail(connections, id, stream, error);
+        }
     }
 
     /// Ends a call with an error, whether or not its response has started.

@@ -95,6 +95,7 @@ impl Core {
         message: Bytes,
     ) -> Result<(), RpcError> {
         self.metrics.received(Method::LeaseKeepAlive);
+        self.node.applier.store.charge(message.len() as u64);
         self.note_request(connection, stream, Method::LeaseKeepAlive, &message);
         let request: LeaseKeepAliveRequest = decode(message)?;
         self.permit_keep_alive(&connection.credentials(stream), request.id)?;
