@@ -20,6 +20,8 @@ pub enum Read {
     RangeStream(Caller),
     MemberList(Caller),
     LeaseTimeToLive(Caller, LeaseTimeToLiveRequest),
+    /// A TimeToLive call whose granted and remaining seconds have arrived from the leader.
+    LeaseKeys(Caller, LeaseTimeToLiveRequest, (i64, i64)),
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
     LockOrElection(Caller),
@@ -35,6 +37,7 @@ impl Read {
             | Read::Txn(caller, _)
             | Read::MemberList(caller)
             | Read::LeaseTimeToLive(caller, _)
+            | Read::LeaseKeys(caller, ..)
             | Read::Alarms(caller, _)
             | Read::Downgrade(caller, _)
             | Read::LockOrElection(caller)
@@ -176,6 +179,9 @@ impl Core {
             Read::MemberList(caller) => (caller, self.member_list_now()),
             Read::LeaseTimeToLive(caller, request) => {
                 return self.ask_time_to_live(caller, request);
+            }
+            Read::LeaseKeys(caller, request, times) => {
+                return self.respond_time_to_live(connections, caller, &request, times);
             }
             Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
             Read::Login(caller, login) => return self.check_password(connections, caller, login),

@@ -66,6 +66,7 @@ impl Class {
         let is_cheap = match read {
             Read::Range(_, range) => range.range_end.is_empty(),
             Read::Txn(_, txn) => is_cheap(txn),
+            Read::LeaseKeys(_, request, _) => !request.keys,
             _ => return None,
         };
         Some(if is_cheap { Class::Read } else { Class::Scan })

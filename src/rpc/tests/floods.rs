@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     AuthenticateRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-    PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use crate::proto::ringdpb::TopRequest;
 use crate::proto::top::Top;
@@ -415,4 +415,17 @@ fn login_passes_a_flood_of_logins_of_another_user() {
     fixture.settle();
     modest.take(&mut fixture);
     assert_eq!(modest.status(stream).0, Some("0"));
+}
+
+#[test]
+fn lists_of_the_keys_of_a_lease_make_no_long_turn() {
+    let mut flood = Flood::new(2);
+    flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 600 });
+    let attached = |n: usize| PutRequest { lease: 1, ..put(&n.to_string(), vec![]) };
+    (0..2_000).for_each(|n| flood.call(0, PUT, &attached(n)));
+    flood.finish();
+    let request = LeaseTimeToLiveRequest { id: 1, keys: true };
+    (0..1_000).for_each(|_| flood.call(0, "/etcdserverpb.Lease/LeaseTimeToLive", &request));
+    flood.expect_modest_client_passes(1);
+    flood.finish();
 }

@@ -112,9 +112,8 @@ impl Core {
             LeaseResponse::Renewed { ttl_s } => Ok(ttl_s),
             LeaseResponse::TimeToLive { granted_s, remaining_s } => {
                 if let Some((caller, request)) = self.lease.queries.remove(&number) {
-                    let credentials = &self.credentials(connections, caller);
-                    let times = (granted_s, remaining_s);
-                    self.respond_time_to_live(credentials, connections, caller, &request, times);
+                    let read = Read::LeaseKeys(caller, request, (granted_s, remaining_s));
+                    self.schedule_read(connections, read);
                 }
                 return;
             }
@@ -131,14 +130,14 @@ impl Core {
     }
 
     /// Responds with the remaining TTL of a lease, and with its keys if requested. A long list of keys is streamed.
-    fn respond_time_to_live(
+    pub(crate) fn respond_time_to_live(
         &mut self,
-        credentials: &Credentials,
         connections: &mut Connections,
         caller: Caller,
         request: &LeaseTimeToLiveRequest,
         (granted_s, remaining_s): (i64, i64),
     ) {
+        let credentials = &self.credentials(connections, caller);
         if request.keys
             && let Err(error) = self.permit_lease_keys(credentials, request.id)
         {
