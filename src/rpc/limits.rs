@@ -270,6 +270,9 @@ pub const JSON_BYTES_PER_BYTE: usize = 2;
 
 /// The cost of decompressing a byte of a request.
 pub const INFLATED_BYTE_COST: u64 = 2;
+/// The cost of building a page such as `/metrics`, and that of a reflection response.
+pub const PAGE_COST: u64 = 1_000_000;
+pub const REFLECTION_COST: u64 = 50_000;
 /// The cost of producing a byte of JSON.
 pub const JSON_BYTE_COST: u64 = 3;
 

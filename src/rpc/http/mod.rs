@@ -19,7 +19,8 @@ use bytes::Bytes;
 
 use super::error::{self, RpcError};
 use super::reads::Read;
-use super::transport::connection::{ConnId, Connections};
+use super::streaming::SliceStatus;
+use super::transport::connection::{Call, ConnId, Connections, Plain, StreamKey};
 use super::{Core, ListenerKind, limits};
 use crate::h2::{RequestHeaders, StreamId, encode_block};
 use crate::version;
@@ -154,7 +155,7 @@ pub fn header_block(status: u16, fields: &Fields, len: Option<usize>) -> Vec<u8>
 
 impl Core {
     /// Serves a request for an HTTP page, such as `/health` or `/metrics`, once the whole request has arrived. A health
-    /// check may first wait for a linearizable read. Other requests are answered at once.
+    /// check may first wait for a linearizable read. An expensive page waits for the scheduler.
     pub(crate) fn serve_http(
         &mut self,
         connections: &mut Connections,
@@ -171,6 +172,13 @@ impl Core {
             }
             return;
         }
+        self.scheduler.received += limits::CALL_COST;
+        if request.path == "/metrics" || request.path.starts_with("/debug/") {
+            if let Some(connection) = connections.get(id) {
+                connection.put(stream, Call::Plain(Plain::Page(Box::new(request))));
+            }
+            return self.receive_requests(connections, StreamKey::new(id, stream));
+        }
         if !needs_linearizable_read(&request) {
             return self.respond_http(connections, id, stream, request, Ok(()));
         }
@@ -185,6 +193,26 @@ impl Core {
         if asked.is_err() {
             self.respond_http(connections, id, stream, request, asked);
         }
+    }
+
+    /// Responds to a [`Plain::Page`], unless its client has too much output to read.
+    pub(crate) fn serve_page(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+    ) -> SliceStatus {
+        let Some((connection, stream)) = connections.stream(key) else {
+            return SliceStatus::Finished;
+        };
+        if connection.queued_total() >= limits::HTTP1_OUTPUT_MAX_BYTES {
+            return SliceStatus::Waits;
+        }
+        connection.release(stream);
+        if let Some(Call::Plain(Plain::Page(request))) = connection.forget(stream) {
+            self.scheduler.charge(limits::PAGE_COST);
+            self.respond_http(connections, key.connection, stream, *request, Ok(()));
+        }
+        SliceStatus::Finished
     }
 
     /// Builds and sends the response to a plain HTTP request, such as a health check. `read_result` is the result of

@@ -113,10 +113,7 @@ impl Core {
             Some(Call::Watch(call)) if call.long.is_some() => {
                 self.feed_large_watch_response(connections, key)
             }
-            Some(Call::Watch(_) | Call::KeepAlive(_) | Call::Open(_)) => {
-                self.serve_request(connections, key)
-            }
-            _ => SliceStatus::Finished,
+            _ => self.serve_request(connections, key),
         }
     }
 
@@ -166,7 +163,10 @@ impl Core {
         let result = match call {
             Some(Call::KeepAlive(_)) => self.serve_renewal(connections, key),
             Some(Call::Open(_)) => self.serve_compressed_request(connections, key),
-            _ => self.serve_watch_request(connections, key),
+            Some(Call::Watch(_)) => self.serve_watch_request(connections, key),
+            Some(Call::Reflection(_)) => self.serve_reflection(connections, key),
+            Some(Call::Plain(_)) => Ok(self.serve_page(connections, key)),
+            _ => Ok(SliceStatus::Finished),
         };
         result.unwrap_or_else(|error| {
             self.fail(connections, key.connection, key.stream, error);

@@ -17,11 +17,15 @@ use crate::proto::reflection::{
 use crate::rpc::Core;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
+use crate::rpc::limits;
 use crate::rpc::method::{METHODS, Method};
 use crate::rpc::scheduler::Class;
-use crate::rpc::transport::connection::{Call, Caller, Connections};
+use crate::rpc::streaming::SliceStatus;
+use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 
 pub struct ReflectionCall {
+    /// Whether the client has half-closed the stream.
+    pub has_ended: bool,
     pub method: Method,
     pub decoder: grpc::Decoder,
     /// Names of the `.proto` files whose descriptors were already sent on this reflection stream.
@@ -30,7 +34,7 @@ pub struct ReflectionCall {
 
 impl ReflectionCall {
     pub fn new(method: Method, decoder: grpc::Decoder) -> ReflectionCall {
-        ReflectionCall { method, decoder, sent: BTreeSet::new() }
+        ReflectionCall { has_ended: false, method, decoder, sent: BTreeSet::new() }
     }
 
     fn reply_to(&mut self, query: &Query) -> Reply {
@@ -94,6 +98,32 @@ fn services() -> Reply {
 }
 
 impl Core {
+    /// Handles the next request of a reflection stream, or its end.
+    pub(crate) fn serve_reflection(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+    ) -> Result<SliceStatus, RpcError> {
+        let Some((connection, stream)) = connections.touch_stream(key) else {
+            return Ok(SliceStatus::Finished);
+        };
+        if let Some(message) = connection.next_message(stream)? {
+            self.scheduler.charge(limits::REFLECTION_COST + message.len() as u64);
+            self.message(connections, key.connection, stream, message, None);
+            return Ok(SliceStatus::More);
+        }
+        connection.release(stream);
+        match connection.calls.get(&stream) {
+            Some(Call::Reflection(call)) if call.has_ended && call.decoder.is_within_message() => {
+                Err(grpc::Status::end_of_request(true).into())
+            }
+            Some(Call::Reflection(call)) if call.has_ended => {
+                Ok(self.end_response(connections, key, true, Ok(())))
+            }
+            _ => Ok(SliceStatus::Finished),
+        }
+    }
+
     /// Handles one reflection request, and sends its response.
     pub(crate) fn reflect(
         &mut self,

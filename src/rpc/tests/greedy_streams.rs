@@ -8,6 +8,7 @@ use prost::Message;
 use super::fixture::{Fixture, frame};
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use crate::grpc;
+use crate::h2::encode_block;
 use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -240,4 +241,35 @@ fn held_requests_of_an_http1_stream_share_a_turn() {
     server.receive(id, [head, &chunk.repeat(200)].concat().into(), flood.fixture.now_ms);
     (0..2).for_each(|_| flood.turn());
     assert_eq!(flood.watchers(), 200);
+}
+
+#[test]
+fn pages_of_metrics_take_turns_and_wait_while_they_are_not_read() {
+    let mut flood = Flood::new(1);
+    let get_page = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
+    let server = &mut flood.fixture.server;
+    let id = server.connect(ListenerKind::Client, 0).unwrap();
+    server.receive(id, get_page.repeat(50).into(), flood.fixture.now_ms);
+    assert!(flood.time(0, RANGE, &get("a")) <= 3);
+    let mut pages = Vec::new();
+    for _ in 0..60 {
+        let mut output = Vec::new();
+        flood.fixture.server.take_output(id, usize::MAX, &mut output);
+        pages.push(String::from_utf8(output).unwrap().matches("HTTP/1.1 200").count());
+        flood.turn();
+    }
+    assert!(pages.iter().all(|it| *it <= 5) && pages.iter().sum::<usize>() == 50, "{pages:?}");
+
+    let head: [(&[u8], &[u8]); 4] = [
+        (b":method", b"GET"),
+        (b":scheme", b"http"),
+        (b":path", b"/metrics"),
+        (b":authority", b"x"),
+    ];
+    for stream in (101..301).step_by(2) {
+        flood.peers[0].send(&mut flood.fixture, &frame(1, 5, stream, &encode_block(&head)));
+        flood.fixture.turn();
+    }
+    let unsent = flood.fixture.server.connections.get(flood.peers[0].id).unwrap().queued_total();
+    assert!((1 << 20..2 << 20).contains(&unsent), "{unsent}");
 }

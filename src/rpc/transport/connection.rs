@@ -122,6 +122,8 @@ pub enum Plain {
     /// A request that must be answered with a redirect. The request's `path` has been replaced by the redirect's
     /// target.
     Moved(Box<Request>),
+    /// A complete request for a page that is expensive to build. It waits for the scheduler.
+    Page(Box<Request>),
 }
 
 impl Call {
@@ -169,7 +171,9 @@ impl Call {
     fn header_bytes(&self) -> usize {
         match self {
             Call::Plain(Plain::Http2(head)) => head.bytes(),
-            Call::Plain(Plain::Http1(request) | Plain::Moved(request)) => request.header_bytes(),
+            Call::Plain(Plain::Http1(request) | Plain::Moved(request) | Plain::Page(request)) => {
+                request.header_bytes()
+            }
             _ => 0,
         }
     }

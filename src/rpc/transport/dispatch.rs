@@ -280,7 +280,7 @@ impl Server {
         // These streams take their messages themselves, because they may have to pause between two of them.
         let key = StreamKey::new(id, stream);
         match connection.calls.get(&stream) {
-            Some(Call::KeepAlive(_) | Call::Watch(_)) => {
+            Some(Call::KeepAlive(_) | Call::Watch(_) | Call::Reflection(_)) => {
                 self.core.receive_requests(&mut self.connections, key);
             }
             Some(Call::Open(call)) if call.decoder.has_compressed_message() => {
@@ -334,11 +334,8 @@ impl Server {
                 }
             }
             Some(Call::Reflection(call)) => {
-                if call.decoder.is_within_message() {
-                    let status = grpc::Status::end_of_request(true);
-                    return self.fail(id, stream, status.into());
-                }
-                self.finish_stream(id, stream);
+                call.has_ended = true;
+                self.core.receive_requests(&mut self.connections, StreamKey::new(id, stream));
             }
             Some(Call::Plain(request)) => {
                 let request = request.clone();
@@ -363,7 +360,7 @@ impl Server {
         let Some(connection) = self.connections.touch(id) else { return };
         connection.forget(stream);
         let head = match request {
-            Plain::Http1(request) => {
+            Plain::Http1(request) | Plain::Page(request) => {
                 return self.core.serve_http(&mut self.connections, id, stream, *request);
             }
             Plain::Moved(request) => {
