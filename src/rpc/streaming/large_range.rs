@@ -113,7 +113,8 @@ impl Core {
             return SliceStatus::Finished;
         }
         let sorts_bytes_max = self.node.memory_budget().client_share(limits::SORTS_BYTES_MAX);
-        if !self.scheduler.streams.sorts.may_continue(key, sorts_bytes_max) {
+        if !self.scheduler.streams.sorts.may_continue(key, capacity.free_bytes > 0, sorts_bytes_max)
+        {
             return SliceStatus::Waits;
         }
         let Some((output, end)) = self.next_slices(&mut call.streamed, capacity) else {

@@ -133,7 +133,7 @@ impl StreamedResponse {
 
 /// The free space in a stream's output queue, and the I/O worker thread that serves the stream, if any.
 pub struct StreamCapacity {
-    free_bytes: usize,
+    pub(super) free_bytes: usize,
     worker: Option<usize>,
     /// Reserves space in the connection's output queue for the data that another thread is producing for this stream.
     /// The connection counts the clones of this `Rc`, so dropping this clone ends the reservation.

@@ -86,12 +86,50 @@ fn sorted_lists_share_one_limit_on_memory_and_all_end() {
     }
     let list = RangeRequest { range_end: "key0".into(), sort_order: 2, ..get("key/") };
     (0..16).for_each(|n| flood.call(n % 4, RANGE, &list));
-    let bytes = |it: &Flood| it.fixture.server.core.scheduler.streams.sorts.bytes();
+    let bytes = |it: &Flood| {
+        it.fixture.server.core.scheduler.streams.sorts.iter().map(|it| it.1).sum::<usize>()
+    };
     flood.expect_turns_until(|it| {
         assert!(bytes(it) < 4 << 20, "{}", bytes(it));
         it.open.is_empty()
     });
     assert_eq!(bytes(&flood), 0);
+}
+
+#[test]
+fn unread_sorted_lists_hold_up_only_their_connection() {
+    let mut flood = Flood::new(2);
+    flood.fill(20_000, 0);
+    let budget = MemoryBudget { limit_bytes: 1 << 27, used_bytes: 100 << 20 };
+    flood.fixture.server.set_memory_budget(budget);
+    // INITIAL_WINDOW_SIZE 0, and 16 MiB.
+    flood.peers[0].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
+    flood.peers[1].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    let list = RangeRequest { range_end: "key0".into(), sort_order: 2, ..get("key/") };
+    (0..6).for_each(|_| flood.call(0, RANGE, &list));
+    (0..200).for_each(|_| flood.turn());
+    let sorts = &flood.fixture.server.core.scheduler.streams.sorts;
+    assert!((800_000..3 << 20).contains(&sorts.iter().map(|it| it.1).sum::<usize>()));
+    assert!(flood.time(1, RANGE, &list) < 50);
+    flood.peers[0].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    flood.finish();
+}
+
+#[test]
+fn sorted_list_waits_for_one_list_of_each_other_connection_at_most() {
+    let mut flood = Flood::new(3);
+    flood.fill(20_000, 0);
+    let budget = MemoryBudget { limit_bytes: 1 << 27, used_bytes: 100 << 20 };
+    flood.fixture.server.set_memory_budget(budget);
+    for peer in &mut flood.peers {
+        // INITIAL_WINDOW_SIZE 16 MiB.
+        peer.send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    }
+    let list = RangeRequest { range_end: "key0".into(), sort_order: 2, ..get("key/") };
+    (0..16).for_each(|n| flood.call(n % 2, RANGE, &list));
+    (0..10).for_each(|_| flood.turn());
+    flood.time(2, RANGE, &list);
+    assert!(flood.open.len() >= 12, "{}", flood.open.len());
 }
 
 #[test]
