@@ -15,6 +15,9 @@ use smallvec::SmallVec;
 use super::intervals::{Intervals, Ranges};
 use crate::proto::prefix_end;
 
+/// A longer prefix counts as any other range. Otherwise the hashing for one key would grow with the square of its length.
+const HASHED_PREFIX_BYTES_MAX: usize = 128;
+
 /// A watched key, boxed so that it takes no more memory than its length.
 type Key = Box<[u8]>;
 
@@ -52,7 +55,11 @@ impl KeyRange {
     fn kind(&self) -> Kind {
         match self {
             KeyRange::Single(_) => Kind::Single,
-            KeyRange::Between(start, end) if prefix_end(start) == end[..] => Kind::Prefix,
+            KeyRange::Between(start, end)
+                if start.len() <= HASHED_PREFIX_BYTES_MAX && prefix_end(start) == end[..] =>
+            {
+                Kind::Prefix
+            }
             KeyRange::Between(..) | KeyRange::From(_) => Kind::Other,
         }
     }
@@ -228,6 +235,18 @@ mod tests {
         let alphabet = [0, b'a', b'b', 0xff];
         let len = random.next_u64() % 4;
         (0..len).map(|_| alphabet[random.next_u64() as usize % 4]).collect::<Vec<u8>>().into()
+    }
+
+    #[test]
+    fn long_prefixes_are_found_without_a_lookup_for_each_length() {
+        let mut groups = Groups::default();
+        for len in 1..=1_000 {
+            let start = vec![b'x'; len];
+            groups.join(KeyRange::new(start.clone().into(), prefix_end(&start)));
+        }
+        let mut found = Vec::new();
+        groups.matching(&[&[b'x'; 500][..], b"a"].concat(), &mut found);
+        assert_eq!((found.len(), groups.prefix_lengths.len()), (500, 128));
     }
 
     #[test]
