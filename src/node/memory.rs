@@ -17,6 +17,8 @@ const LASTING_PERCENT: u64 = 10;
 /// Beyond that, it grows only up to these uses of the budget.
 const GREEDY_TO_PERCENT: u64 = 50;
 const MODEST_TO_PERCENT: u64 = 80;
+/// Requests and responses can fill the heap between two measurements, so they have this limit of their own.
+const HELD_PERCENT: u64 = 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
@@ -53,6 +55,16 @@ impl MemoryBudget {
     pub fn admits(self, total_bytes: usize, is_modest: bool) -> bool {
         (total_bytes as u64) < self.limit_bytes / 100 * LASTING_PERCENT
             || self.used_percent() < if is_modest { MODEST_TO_PERCENT } else { GREEDY_TO_PERCENT }
+    }
+
+    /// The most that all connections may hold of requests and responses, before some are closed.
+    pub fn held_bytes_max(self) -> usize {
+        let percent = if self.is_nearly_full() { LASTING_PERCENT } else { HELD_PERCENT };
+        (self.limit_bytes / 100 * percent).try_into().unwrap_or(usize::MAX)
+    }
+
+    fn is_nearly_full(self) -> bool {
+        self.used_percent() >= MODEST_TO_PERCENT
     }
 
     pub fn is_tight(self) -> bool {

@@ -232,6 +232,9 @@ impl Server {
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
+        if budget.is_tight() {
+            self.evict();
+        }
     }
 
     /// Whether the member is ready to serve clients. Normally it is ready once the cluster has a leader that has
@@ -382,6 +385,9 @@ impl Server {
             self.end_streams_without_leader();
         }
         self.connections.timeout(now_ms);
+        if self.connections.output.bytes() > self.core.node.memory_budget().held_bytes_max() {
+            self.evict();
+        }
         // Reads borrow the node immutably, so they leave the corruption that they find in a `Cell`.
         if let Some(corruption) = self.core.damage.take() {
             self.core.node.report_damage(corruption);

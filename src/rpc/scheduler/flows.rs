@@ -49,6 +49,10 @@ impl Flows {
         self.memory.bytes() == 0
     }
 
+    pub fn bytes(&self) -> usize {
+        self.memory.bytes() + self.large_messages.bytes()
+    }
+
     pub fn get(&self, class: Class) -> &Flow {
         &self.flows[class as usize]
     }

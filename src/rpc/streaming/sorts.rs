@@ -107,7 +107,6 @@ impl Sorts {
     }
 
     /// The connection and the memory of each list.
-    #[cfg(test)]
     pub fn iter(&self) -> impl Iterator<Item = (ConnId, usize)> {
         self.all.iter().map(|(key, (bytes, _))| (key.connection, *bytes))
     }

@@ -1,5 +1,6 @@
 //! Clients that keep ever more watchers, streams, leases or connections are refused before others.
 
+use super::fixture::frame;
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use super::greedy_streams::{WATCH, create};
 use crate::node::MemoryBudget;
@@ -64,16 +65,20 @@ fn streams_of_a_greedy_connection_are_refused() {
 
 #[test]
 fn calls_behind_unread_responses_are_refused() {
-    let mut flood = with_heap(60);
+    let mut flood = Flood::new(2);
+    flood
+        .fixture
+        .server
+        .set_memory_budget(MemoryBudget { limit_bytes: 1 << 27, used_bytes: 70 << 20 });
     flood.fill(1, 900_000);
     let mut streams = Vec::new();
-    for _ in 0..100 {
+    for _ in 0..320 {
         let Flood { fixture, peers, .. } = &mut flood;
         streams.extend([(); 50].map(|()| peers[0].call(fixture, RANGE, &get("key/0"))));
         flood.turn();
     }
     let admitted = streams.iter().filter(|it| flood.peers[0].status(**it).1 != TOO_MANY).count();
-    assert!((1_900..2_100).contains(&admitted), "{admitted}");
+    assert!((14_000..14_300).contains(&admitted), "{admitted}");
     flood.time(1, PUT, &put("a", vec![]));
 }
 
@@ -115,4 +120,43 @@ fn connections_of_a_greedy_host_are_refused_first() {
     assert!(connect(&mut flood, ListenerKind::Metrics, "a:2"));
     set_heap(&mut flood, 85);
     assert!(!connect(&mut flood, ListenerKind::Client, "b:2"));
+}
+
+#[test]
+fn connections_with_the_most_unread_responses_are_closed_before_memory_runs_out() {
+    for has_worker in [false, true] {
+        let mut flood = Flood::with_worker(31, has_worker);
+        flood.fill(1, 900_000);
+        set_heap(&mut flood, 0);
+        for peer in &mut flood.peers[1..] {
+            peer.call(&mut flood.fixture, RANGE, &get("key/0"));
+        }
+        (0..40).for_each(|_| flood.turn());
+        let unsent = |it: &Flood| it.fixture.server.connections.output.bytes();
+        assert!((2_000_000..4_000_000).contains(&unsent(&flood)), "{}", unsent(&flood));
+        set_heap(&mut flood, 80);
+        flood.time(0, PUT, &put("a", vec![]));
+        assert!(unsent(&flood) < 1_000_000);
+        let Flood { fixture, peers, .. } = &mut flood;
+        let closed = peers.iter().filter(|it| fixture.endpoint().should_close(it.id)).count();
+        assert_eq!(closed, 29);
+    }
+}
+
+#[test]
+fn connection_with_the_most_incomplete_requests_is_closed_before_memory_runs_out() {
+    let mut flood = with_heap(0);
+    for (at, count) in [(0, 500), (1, 1)] {
+        for _ in 0..count {
+            let (_, stream) = flood.stream(at, WATCH);
+            let part = [&[0, 0, 1, 0, 0][..], &[0; 16_000]].concat();
+            flood.peers[at].send(&mut flood.fixture, &frame(0, 0, stream, &part));
+        }
+    }
+    set_heap(&mut flood, 60);
+    let mut dirty = Vec::new();
+    flood.fixture.server.drain_dirty(&mut dirty);
+    assert!(dirty.contains(&flood.peers[0].id));
+    let closed = [0, 1].map(|at| flood.fixture.server.should_close(flood.peers[at].id));
+    assert_eq!(closed, [true, false]);
 }

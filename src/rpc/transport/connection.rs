@@ -637,6 +637,8 @@ pub struct Connections {
     pub large_messages: Total,
     pub output: Total,
     lasting: Total,
+    /// Connections that are gone from this table, and whose sockets the driver must still close.
+    pub(super) aborted: Vec<ConnId>,
     pub unary_calls: Total,
     pub renewals: Total,
 }
@@ -784,6 +786,7 @@ impl Connections {
     }
 
     pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
+        into.append(&mut self.aborted);
         for id in self.dirty.drain(..) {
             if let Some(connection) = self.slab.get_mut(id.index as usize)
                 && connection.id == id

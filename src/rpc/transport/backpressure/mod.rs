@@ -4,6 +4,7 @@
 //! - [`output`] bounds output: a call does not start while its connection has too many unsent bytes.
 
 pub mod budget;
+mod eviction;
 pub mod large_requests;
 pub mod lasting;
 pub mod output;

@@ -97,6 +97,8 @@ enum WorkerCommand {
     /// Sends these raw bytes on a connection that does not speak HTTP/2.
     Bytes(Vec<u8>),
     Read(bool),
+    /// Drops all output, and closes the connection.
+    Abort,
     Close {
         spoke_tls: bool,
     },

@@ -112,6 +112,18 @@ impl Server {
         }
     }
 
+    /// Closes a connection at once, and drops its unsent output.
+    pub(in crate::rpc) fn abort(&mut self, id: ConnId) {
+        match self.connections.get(id).and_then(|it| it.remote.as_ref()) {
+            Some(remote) => {
+                remote.command(WorkerCommand::Abort);
+                self.core.workers[remote.worker].ids.remove(&remote.id);
+            }
+            None => self.connections.aborted.push(id),
+        }
+        self.disconnect(id);
+    }
+
     fn remote(&mut self, id: ConnId) -> Option<&mut Remote> {
         self.connections.get(id)?.remote.as_mut()
     }

@@ -209,6 +209,9 @@ impl WorkerConnection {
                 self.counted_total += bytes.len();
                 output.push_back(bytes.into());
             }
+            (WorkerCommand::Abort, protocol) => {
+                (*protocol, self.is_closing) = (WireProtocol::Other(Default::default()), true)
+            }
             (WorkerCommand::Read(reads), _) => self.is_paused = !reads,
             (WorkerCommand::Close { spoke_tls }, _) => {
                 (self.is_closing, self.spoke_tls) = (true, spoke_tls)

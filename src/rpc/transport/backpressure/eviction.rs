@@ -1,0 +1,48 @@
+//! Closes the connections that hold the most memory, if the process would otherwise run out of it.
+//!
+//! Every connection may hold some requests and responses, whatever the budget, or no call of a larger size could end. So
+//! enough clients that stop reading or sending can exhaust the memory, and waiting would not free it.
+
+use std::cmp::Reverse;
+
+use rustc_hash::FxHashMap;
+
+use crate::rpc::Server;
+use crate::rpc::transport::connection::{ConnId, Connection};
+
+impl Connection {
+    fn held_bytes(&self) -> usize {
+        self.output.bytes() + self.buffered_bytes + self.flows.bytes()
+    }
+}
+
+impl Server {
+    /// Call this after each measurement while memory is tight, and when the unsent output alone is above the limit.
+    pub(in crate::rpc) fn evict(&mut self) {
+        let budget = self.core.node.memory_budget();
+        let mut held =
+            FxHashMap::from_iter(self.connections.iter().map(|it| (it.id, it.held_bytes())));
+        for (id, bytes) in self.core.scheduler.streams.sorts.iter() {
+            held.entry(id).and_modify(|it| *it += bytes);
+        }
+        let held_bytes: usize = held.values().sum();
+        if held_bytes <= budget.held_bytes_max() {
+            return;
+        }
+        let mut held: Vec<(ConnId, usize)> = held.into_iter().collect();
+        held.sort_unstable_by_key(|(id, bytes)| Reverse((*bytes, *id)));
+        // The margin keeps this search from running in every turn.
+        let mut excess = held_bytes - budget.held_bytes_max() / 8 * 7;
+        for (id, bytes) in held {
+            let Some(connection) = self.connections.get(id).filter(|_| excess > 0) else { break };
+            tracing::warn!(
+                client = connection.client.host(),
+                bytes,
+                memory_limit_bytes = budget.limit_bytes,
+                "memory is short, so the connection that holds the most is closed; raise the memory limit"
+            );
+            self.abort(id);
+            excess = excess.saturating_sub(bytes);
+        }
+    }
+}
