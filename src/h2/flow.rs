@@ -64,6 +64,11 @@ impl ReceiveWindow {
         Ok(())
     }
 
+    /// Makes updates due as often as for a window of `size`.
+    pub(super) fn update_as_if(&mut self, size: u32) {
+        self.size = size;
+    }
+
     /// Records that the application has consumed `bytes` received bytes. Once these add up to half the window, returns
     /// their total, which the caller must send in a WINDOW_UPDATE.
     #[inline]

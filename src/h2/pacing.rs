@@ -13,6 +13,8 @@ use super::limits::{
 use super::stream::State;
 use super::{StreamId, frame, settings};
 
+const RENEWED_WINDOW_BYTES: u32 = 16 << 10;
+
 impl Connection {
     /// Creates a connection whose streams start with a small receive window, until [`Connection::open_window`] grants
     /// the full one. If the stream window in `limits` is already small, creates an ordinary connection instead.
@@ -39,6 +41,17 @@ impl Connection {
             let increment = self.limits.stream_window_bytes - PACED_WINDOW_BYTES;
             // Sent on the application's behalf, so it does not count against the control frame limit.
             frame::write_window_update(id, increment, self.output.buffer());
+        }
+    }
+
+    /// Keeps the window of a stream of many messages small, and renews it often. That limits what a held stream buffers.
+    pub(crate) fn renew_small_window(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(id).filter(|_| self.is_paced) else { return };
+        let may_send_more = matches!(stream.state, State::Open | State::HalfClosedLocal);
+        if may_send_more && !std::mem::replace(&mut stream.has_full_window, true) {
+            // With this increment, even a narrowed window holds enough for the next update.
+            stream.receive_window.update_as_if(RENEWED_WINDOW_BYTES);
+            frame::write_window_update(id, RENEWED_WINDOW_BYTES, self.output.buffer());
         }
     }
 

@@ -311,3 +311,18 @@ fn pages_of_metrics_take_turns_and_wait_while_they_are_not_read() {
     let unsent = flood.fixture.server.connections.get(flood.peers[0].id).unwrap().queued_total();
     assert!((1 << 20..2 << 20).contains(&unsent), "{unsent}");
 }
+
+#[test]
+fn stream_of_requests_never_has_a_large_window() {
+    for has_worker in [false, true] {
+        let mut flood = Flood::with_worker(1, has_worker);
+        let stream = flood.stream(0, WATCH);
+        for sent in (1..=20).map(|n| n * 7_000) {
+            flood.repeat(stream, &progress(), 1_000);
+            (0..3).for_each(|_| flood.turn());
+            // The client may also have been told to narrow its window by 60 KiB.
+            let window = 65_535 + flood.peers[0].answers[&stream.1].given - sent;
+            assert!((72 << 10..=80 << 10).contains(&window), "{window}");
+        }
+    }
+}

@@ -239,8 +239,10 @@ impl Server {
                 connection.set_credentials(stream, fields.credentials());
                 // Streams start with a limited window, so that a large request waits for its reservation. A stream of
                 // many messages has no total size to reserve.
-                if known.kind == Kind::BidiStream {
-                    connection.open_window(stream);
+                if known.kind == Kind::BidiStream
+                    && let Some(mut h2) = connection.h2()
+                {
+                    h2.renew_small_window(stream);
                 }
                 // A unary call is checked only at its start. A stream must also end if the leader is lost later.
                 if needs_leader && known.kind != Kind::Unary {

@@ -92,6 +92,7 @@ enum WorkerCommand {
     Hold(StreamId),
     Release(StreamId),
     OpenWindow(StreamId),
+    RenewSmallWindow(StreamId),
     NarrowWindows(bool),
     GoAway(&'static [u8]),
     /// Sends these raw bytes on a connection that does not speak HTTP/2.

@@ -133,6 +133,13 @@ impl Http2<'_> {
         }
     }
 
+    pub(crate) fn renew_small_window(&mut self, stream: StreamId) {
+        match self {
+            Http2::Local(h2) => h2.renew_small_window(stream),
+            Http2::Remote(remote) => remote.command(WorkerCommand::RenewSmallWindow(stream)),
+        }
+    }
+
     pub fn narrow_windows(&mut self, is_narrow: bool) {
         match self {
             Http2::Local(h2) => h2.narrow_windows(is_narrow),

@@ -199,6 +199,9 @@ impl WorkerConnection {
             (WorkerCommand::Hold(stream), WireProtocol::Http2(h2)) => h2.hold(stream),
             (WorkerCommand::Release(stream), WireProtocol::Http2(h2)) => h2.release(stream),
             (WorkerCommand::OpenWindow(stream), WireProtocol::Http2(h2)) => h2.open_window(stream),
+            (WorkerCommand::RenewSmallWindow(stream), WireProtocol::Http2(h2)) => {
+                h2.renew_small_window(stream)
+            }
             (WorkerCommand::NarrowWindows(is_narrow), WireProtocol::Http2(h2)) => {
                 h2.narrow_windows(is_narrow)
             }
