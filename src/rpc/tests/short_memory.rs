@@ -4,7 +4,7 @@ use super::fixture::frame;
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use super::greedy_streams::{WATCH, create};
 use crate::node::MemoryBudget;
-use crate::proto::etcdserverpb::LeaseGrantRequest;
+use crate::proto::etcdserverpb::{LeaseGrantRequest, RangeRequest};
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::ListenerKind;
 
@@ -159,4 +159,16 @@ fn connection_with_the_most_incomplete_requests_is_closed_before_memory_runs_out
     assert!(dirty.contains(&flood.peers[0].id));
     let closed = [0, 1].map(|at| flood.fixture.server.should_close(flood.peers[at].id));
     assert_eq!(closed, [true, false]);
+}
+
+#[test]
+fn chunks_of_a_range_stream_shrink_with_the_budget() {
+    let mut flood = Flood::new(1);
+    flood.fill(3_000, 1_000);
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 27, used_bytes: 0 });
+    let all = RangeRequest { range_end: "key0".into(), ..get("key/") };
+    flood.call(0, "/etcdserverpb.KV/RangeStream", &all);
+    (0..20).for_each(|_| flood.turn());
+    let unsent = flood.fixture.server.connections.output.bytes();
+    assert!((1..800_000).contains(&unsent), "{unsent}");
 }

@@ -81,7 +81,8 @@ impl Core {
             return connections.refuse(caller.connection, caller.stream, error);
         }
         call.auth_revision = self.auth_revision();
-        let range = RangeStream::new(request, self.options.max_request_bytes);
+        let chunk_bytes = self.node.memory_budget().client_share(self.options.max_request_bytes);
+        let range = RangeStream::new(request, chunk_bytes);
         call.streamed = Some(
             StreamedResponse::new(Chunks { range, header: self.current_header() }, None)
                 .client_read(),
