@@ -13,6 +13,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::ringdpb::TopRequest;
 use crate::proto::top::Top;
+use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::limits;
 use crate::rpc::method::Method;
 
@@ -427,5 +428,17 @@ fn lists_of_the_keys_of_a_lease_make_no_long_turn() {
     let request = LeaseTimeToLiveRequest { id: 1, keys: true };
     (0..1_000).for_each(|_| flood.call(0, "/etcdserverpb.Lease/LeaseTimeToLive", &request));
     flood.expect_modest_client_passes(1);
+    flood.finish();
+}
+
+#[test]
+fn search_for_a_leader_passes_a_flood_of_long_ones() {
+    const LEADER: &str = "/v3electionpb.Election/Leader";
+    let mut flood = Flood::new(2);
+    flood.fill(3_000, 0);
+    flood.time(1, PUT, &put("other/1", vec![]));
+    (0..100).for_each(|_| flood.call(0, LEADER, &LeaderRequest { name: "key".into() }));
+    assert!(flood.time(1, LEADER, &LeaderRequest { name: "other".into() }) <= 5);
+    assert!(flood.open.len() > 50);
     flood.finish();
 }

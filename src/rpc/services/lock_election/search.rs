@@ -2,7 +2,8 @@
 //!
 //! A name may have millions of keys with large values. Most names have only a few, and are searched at once.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
 
@@ -12,7 +13,7 @@ use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Core;
 use crate::rpc::error::RpcError;
-use crate::rpc::transport::connection::{Caller, Connections};
+use crate::rpc::transport::connection::{Caller, ConnId, Connections};
 use crate::store::ReadView;
 
 /// Maximum number of keys that a lock or election call scans immediately when it searches for the leader, or for the
@@ -58,8 +59,35 @@ pub struct Searches {
     /// The number of lock and election keys that may still be scanned in this event-loop iteration by searches that
     /// have just started. Queued searches have their own limit.
     keys_left: u64,
-    waiting: VecDeque<Caller>,
+    waiting: Waiting,
     current: Option<(Caller, Search)>,
+}
+
+/// The queued calls. Their connections take turns.
+#[derive(Default)]
+struct Waiting {
+    calls: BTreeMap<ConnId, VecDeque<Caller>>,
+    last: Option<ConnId>,
+}
+
+impl Waiting {
+    fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    fn push(&mut self, caller: Caller) {
+        self.calls.entry(caller.connection).or_default().push_back(caller);
+    }
+
+    fn pop(&mut self) -> Option<Caller> {
+        let after = self.last.map_or(Unbounded, Excluded);
+        let id = *self.calls.range((after, Unbounded)).chain(&self.calls).next()?.0;
+        self.last = Some(id);
+        let mut calls = self.calls.remove(&id)?;
+        let caller = calls.pop_front();
+        self.calls.extend((!calls.is_empty()).then_some((id, calls)));
+        caller
+    }
 }
 
 impl Searches {
@@ -72,9 +100,10 @@ impl Searches {
         let is_late = |caller: &Caller| caller.deadline_ms <= now_ms;
         let current = self.current.take_if(|(caller, _)| is_late(caller));
         let mut late: Vec<Caller> = current.into_iter().map(|(caller, _)| caller).collect();
-        self.waiting.retain(|caller| {
-            late.extend(is_late(caller).then_some(*caller));
-            !is_late(caller)
+        self.waiting.calls.retain(|_, calls| {
+            late.extend(calls.iter().copied().filter(is_late));
+            calls.retain(|caller| !is_late(caller));
+            !calls.is_empty()
         });
         late
     }
@@ -148,7 +177,7 @@ impl Core {
         match done {
             Ok(true) => self.lock_search_done(connections, caller, search),
             // Drop the partial search, so that a waiting call pins no read view. It starts again from the queue.
-            Ok(false) => self.locks.searches.waiting.push_back(self.caller_for_step(caller)),
+            Ok(false) => self.locks.searches.waiting.push(self.caller_for_step(caller)),
             Err(error) => {
                 let error = self.read_error(error);
                 self.fail_lock_call(connections, caller, error);
@@ -180,7 +209,7 @@ impl Core {
         let mut budget = ITERATION_KEYS;
         while budget > 0 {
             let current = self.locks.searches.current.take().or_else(|| {
-                let caller = self.locks.searches.waiting.pop_front()?;
+                let caller = self.locks.searches.waiting.pop()?;
                 let begin = |call: &mut super::LockCall| (call.wanted(), call.prefix.clone());
                 let begun = with_lock_call(connections, caller, begin);
                 // Charge for calls that have ended too, so that the loop stays bounded.
@@ -212,7 +241,7 @@ impl Core {
     /// version of the store that it was reading is gone.
     pub(crate) fn restart_search(&mut self) {
         if let Some((caller, _)) = self.locks.searches.current.take() {
-            self.locks.searches.waiting.push_front(caller);
+            self.locks.searches.waiting.push(caller);
         }
     }
 
