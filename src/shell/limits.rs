@@ -29,6 +29,11 @@ pub const READ_WINDOW_MIN_BYTES: usize = 16 << 10;
 /// output that one HTTP/2 stream may have queued, including frame headers.
 pub const FLUSH_BYTES_MAX: usize = 528 << 10;
 
+/// The memory budget does not count output that waits for a full socket. While a thread has more than this, its sends are
+/// only `SHORT_FLUSH_BYTES` long.
+pub const STALLED_BYTES_MAX: usize = 8 << 20;
+pub const SHORT_FLUSH_BYTES: usize = 32 << 10;
+
 /// Maximum number of sends, of up to `FLUSH_BYTES_MAX` bytes each, on one connection in one event-loop iteration. Any
 /// remaining output waits for the next iteration.
 pub const FLUSH_ROUNDS_MAX: usize = 4;

@@ -11,11 +11,38 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::{Client, frame as message};
 use crate::frames::{
-    DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, call, frame, header_block,
+    DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, call, frame,
+    header_block,
 };
 use crate::heap::anonymous_bytes;
 use crate::http::get;
 use crate::server::{Kind, Server, TIMEOUT};
+
+const LIMIT_BYTES: u64 = 128 << 20;
+
+/// A server with a small budget, and a value of 500 KB.
+fn limited_server() -> Server {
+    let server =
+        Server::start(Kind::Ringd, &[&format!("--ringd-memory-limit-bytes={LIMIT_BYTES}")]);
+    assert_eq!(metric(&server, "ringd_memory_limit_bytes"), LIMIT_BYTES);
+    let put =
+        pb::PutRequest { key: "k".into(), value: vec![7; 500_000].into(), ..Default::default() };
+    let _: pb::PutResponse = block_on(async {
+        Client::connect(server.client).await.call("/etcdserverpb.KV/Put", &put).await.message()
+    });
+    server
+}
+
+/// The frames of `count` reads of that value.
+fn calls(count: u32) -> Vec<u8> {
+    let range = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+    let headers = header_block(&call("/etcdserverpb.KV/Range"));
+    let frames = |stream| {
+        let body = frame(DATA, END_STREAM, stream, &message(&range));
+        [frame(HEADERS, END_HEADERS, stream, &headers), body].concat()
+    };
+    (0..count).flat_map(|n| frames(2 * n + 1)).collect()
+}
 
 fn metric(server: &Server, name: &str) -> u64 {
     let text = get(server.client, "/metrics").body;
@@ -42,25 +69,11 @@ fn memory_budget_follows_the_machine_without_a_flag() {
 
 #[test]
 fn client_that_reads_no_responses_waits_within_the_budget_and_appears_in_top() {
-    const LIMIT_BYTES: u64 = 128 << 20;
-    let server =
-        Server::start(Kind::Ringd, &[&format!("--ringd-memory-limit-bytes={LIMIT_BYTES}")]);
-    assert_eq!(metric(&server, "ringd_memory_limit_bytes"), LIMIT_BYTES);
-    let put =
-        pb::PutRequest { key: "k".into(), value: vec![7; 500_000].into(), ..Default::default() };
-    let _: pb::PutResponse = block_on(async {
-        Client::connect(server.client).await.call("/etcdserverpb.KV/Put", &put).await.message()
-    });
+    let server = limited_server();
     let used_before = metric(&server, "ringd_memory_used_bytes");
 
     // The responses would take 500 MB.
-    let range = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
-    let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
-    for stream in (1..2_000).step_by(2) {
-        let headers = header_block(&call("/etcdserverpb.KV/Range"));
-        bytes.extend(frame(HEADERS, END_HEADERS, stream, &headers));
-        bytes.extend(frame(DATA, END_STREAM, stream, &message(&range)));
-    }
+    let bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[]), &calls(1_000)].concat();
     let mut tcp = TcpStream::connect(server.client).unwrap();
     tcp.write_all(&bytes).unwrap();
     let waiting = || metric(&server, "ringd_waiting_calls{resource=\"output\"}");
@@ -78,4 +91,24 @@ fn client_that_reads_no_responses_waits_within_the_budget_and_appears_in_top() {
 
     drop(tcp);
     wait_until(|| waiting() == 0 && metric(&server, "ringd_unsent_bytes") == 0);
+}
+
+#[test]
+fn many_clients_with_full_sockets_stay_within_the_budget() {
+    let server = limited_server();
+    // Both windows are wide open, so only the socket holds the responses back.
+    let settings = frame(SETTINGS, 0, 0, &[0, 4, 0x40, 0, 0, 0]);
+    let mut bytes = [PREFACE, &settings, &frame(WINDOW_UPDATE, 0, 0, &[0x40, 0, 0, 0])].concat();
+    bytes.extend(calls(20));
+    let connect = |_| {
+        let mut tcp = TcpStream::connect(server.client).unwrap();
+        tcp.write_all(&bytes).unwrap();
+        tcp
+    };
+    let _stalled = Vec::from_iter((0..250).map(connect));
+    wait_until(|| {
+        assert!(anonymous_bytes(server.pid()) < LIMIT_BYTES);
+        metric(&server, "ringd_waiting_calls{resource=\"cpu\"}") == 0
+            && server.log().iter().any(|it| it.contains("the connection that holds the most"))
+    });
 }

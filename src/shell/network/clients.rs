@@ -5,7 +5,9 @@
 
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::{ConnId, Endpoint, ListenerKind};
-use crate::shell::limits::{FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX};
+use crate::shell::limits::{
+    FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX, SHORT_FLUSH_BYTES, STALLED_BYTES_MAX,
+};
 use crate::shell::network::connection::{self, Connection};
 use crate::shell::network::socket::{Counted, Input, Sent, Socket};
 use crate::shell::network::tls::Tls;
@@ -15,7 +17,7 @@ use crate::shell::runtime::{self, net::Stream};
 use crate::tls::Session;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 /// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
@@ -42,6 +44,8 @@ pub struct Clients {
     /// The send buffer. All connections share it, because they are flushed one at a time.
     output: RefCell<IoVectors>,
     paused: RefCell<Vec<Rc<Connection>>>,
+    /// The output that the server has handed over, and that full sockets have not taken.
+    pub stalled_bytes: Cell<usize>,
 }
 
 impl Clients {
@@ -56,6 +60,7 @@ impl Clients {
             dirty: RefCell::default(),
             output: RefCell::default(),
             paused: RefCell::default(),
+            stalled_bytes: Cell::new(0),
         })
     }
 
@@ -198,9 +203,11 @@ impl Clients {
         }
         let id = connection.id();
         let mut output = self.output.borrow_mut();
+        let is_short = self.stalled_bytes.get() > STALLED_BYTES_MAX;
+        let bytes_max = if is_short { SHORT_FLUSH_BYTES } else { FLUSH_BYTES_MAX };
         for _ in 0..FLUSH_ROUNDS_MAX {
             output.clear();
-            self.endpoint.borrow_mut().take_output(id, FLUSH_BYTES_MAX, &mut output);
+            self.endpoint.borrow_mut().take_output(id, bytes_max, &mut output);
             if output.is_empty() {
                 // Close only when nothing is queued, so that the last responses and the GOAWAY are sent.
                 if self.endpoint.borrow_mut().should_close(id) {

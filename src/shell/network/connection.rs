@@ -94,6 +94,7 @@ impl Connection {
     /// connection sends no other output until that task is done.
     pub fn stall(self: &Rc<Self>, clients: &Rc<Clients>, rest: Vec<u8>) {
         self.stalled.set(true);
+        clients.stalled_bytes.set(clients.stalled_bytes.get() + rest.len());
         runtime::spawn(write_rest(clients.clone(), self.clone(), rest)).detach();
     }
 
@@ -237,6 +238,7 @@ async fn write_rest(clients: Rc<Clients>, connection: Rc<Connection>, rest: Vec<
         }
     }
     connection.stalled.set(false);
+    clients.stalled_bytes.set(clients.stalled_bytes.get() - rest.len());
     if done < rest.len() {
         clients.lost(&connection);
     } else {
