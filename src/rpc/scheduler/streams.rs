@@ -193,12 +193,15 @@ impl Core {
             .map_or(self.message_bytes_max(), |it| it.as_ref().map_or(0, Bytes::len));
         self.scheduler.charge(bytes as u64 * limits::INFLATED_BYTE_COST);
         connection.release(stream);
+        // The call may add its stream again, for a large response.
+        self.remove_stream(key);
         if let Some(message) = message? {
             self.message(connections, key.connection, stream, message, None);
             // The node may already have had its part of this turn.
             self.drained = true;
         }
-        Ok(SliceStatus::Finished)
+        let goes_on = self.scheduler.streams.contains(key);
+        Ok(if goes_on { SliceStatus::More } else { SliceStatus::Finished })
     }
 
     fn serve_watch_request(

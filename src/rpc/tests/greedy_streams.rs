@@ -245,13 +245,36 @@ fn periodic_progress_notifications_are_spread_over_turns() {
     assert!(flood.expect_turns_until(is_notified) >= 4);
 }
 
+fn compressed(request: &impl Message) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::best());
+    encoder.write_all(&request.encode_to_vec()).unwrap();
+    let message = encoder.finish().unwrap();
+    [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat()
+}
+
+#[test]
+fn compressed_request_that_has_waited_gets_its_large_response() {
+    let mut flood = Flood::new(1);
+    flood.fill(2_000, 1_000);
+    // INITIAL_WINDOW_SIZE 16 MiB.
+    flood.peers[0].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    for path in [RANGE, "/etcdserverpb.KV/RangeStream"] {
+        for serializable in [true, false] {
+            let list = RangeRequest { range_end: "key0".into(), serializable, ..get("key/") };
+            let Flood { fixture, peers, open, .. } = &mut flood;
+            fixture.server.core.scheduler.charge(limits::TURN_COST);
+            let stream = peers[0].open(fixture, path, &[(b"grpc-encoding", b"gzip")]);
+            peers[0].send(fixture, &frame(0, 1, stream, &compressed(&list)));
+            open.push((0, stream));
+            flood.finish();
+        }
+    }
+}
+
 #[test]
 fn compressed_requests_are_decompressed_in_turns_and_within_the_budget() {
     let mut flood = Flood::new(2);
-    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::best());
-    encoder.write_all(&put("large", vec![0; 1_000_000]).encode_to_vec()).unwrap();
-    let message = encoder.finish().unwrap();
-    let framed = [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let framed = compressed(&put("large", vec![0; 1_000_000]));
     for n in 0..100 {
         let Flood { fixture, peers, open, .. } = &mut flood;
         let stream = peers[0].open(fixture, PUT, &[(b"grpc-encoding", b"gzip")]);
