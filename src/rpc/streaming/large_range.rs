@@ -94,7 +94,7 @@ impl Core {
         let Some((connection, stream)) = connections.stream(key) else {
             return SliceStatus::Finished;
         };
-        let capacity = connection.capacity(stream);
+        let mut capacity = connection.capacity(stream);
         let queued = connection.queued(stream);
         let Some(Call::LargeRange(call)) = connection.calls.get_mut(&stream) else {
             return SliceStatus::Finished;
@@ -113,10 +113,12 @@ impl Core {
             return SliceStatus::Finished;
         }
         let sorts_bytes_max = self.node.memory_budget().client_share(limits::SORTS_BYTES_MAX);
-        if !self.scheduler.streams.sorts.may_continue(key, capacity.free_bytes > 0, sorts_bytes_max)
-        {
-            return SliceStatus::Waits;
-        }
+        // Even a paused list takes the result of its job, which has reserved room on the connection.
+        capacity.is_paused = !self.scheduler.streams.sorts.may_continue(
+            key,
+            capacity.free_bytes > 0,
+            sorts_bytes_max,
+        );
         let Some((output, end)) = self.next_slices(&mut call.streamed, capacity) else {
             return SliceStatus::Waits;
         };

@@ -134,6 +134,8 @@ impl StreamedResponse {
 /// The free space in a stream's output queue, and the I/O worker thread that serves the stream, if any.
 pub struct StreamCapacity {
     pub(super) free_bytes: usize,
+    /// Whether no further step may begin.
+    pub(super) is_paused: bool,
     worker: Option<usize>,
     /// Reserves space in the connection's output queue for the data that another thread is producing for this stream.
     /// The connection counts the clones of this `Rc`, so dropping this clone ends the reservation.
@@ -144,6 +146,7 @@ impl Connection {
     pub fn capacity(&mut self, stream: StreamId) -> StreamCapacity {
         StreamCapacity {
             free_bytes: self.free_capacity(stream),
+            is_paused: false,
             worker: self.worker(),
             _reservation: self.reservations.clone(),
         }
@@ -216,6 +219,7 @@ impl Core {
         let Some(producer) = streamed
             .producer
             .as_ref()
+            .filter(|_| !capacity.is_paused)
             .filter(|producer| capacity.free_bytes > 0 || !producer.needs_capacity())
         else {
             return false;

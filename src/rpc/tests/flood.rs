@@ -59,6 +59,7 @@ impl Flood {
     /// Runs a turn, and checks its cost together with that of the input before it. Every call that ends must succeed.
     pub fn turn(&mut self) {
         self.fixture.turn();
+        while self.fixture.worker.as_mut().is_some_and(|it| it.run_read_job()) {}
         self.fixture.finish_log_write();
         let cost = self.fixture.server.node().applier.store.cost();
         let spent = cost - std::mem::replace(&mut self.cost, cost);

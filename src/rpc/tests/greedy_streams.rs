@@ -116,6 +116,29 @@ fn unread_sorted_lists_hold_up_only_their_connection() {
 }
 
 #[test]
+fn paused_sorted_lists_free_the_room_that_their_jobs_have_reserved() {
+    let mut flood = Flood::with_worker(21, true);
+    flood.fill(20_000, 0);
+    flood.time(0, PUT, &put("large", vec![1; 900_000]));
+    // These connections do not read, so the limits of the first one are at their lowest.
+    (1..21).for_each(|at| _ = flood.peers[at].call(&mut flood.fixture, RANGE, &get("large")));
+    (0..20).for_each(|_| flood.turn());
+    flood
+        .fixture
+        .server
+        .set_memory_budget(MemoryBudget { limit_bytes: 1 << 27, used_bytes: 90 << 20 });
+    // INITIAL_WINDOW_SIZE 16 MiB.
+    flood.peers[0].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    let list = RangeRequest { range_end: "key0".into(), sort_order: 2, ..get("key/") };
+    for _ in 0..12 {
+        flood.call(0, RANGE, &list);
+        flood.call(0, PUT, &put("a", vec![]));
+        flood.turn();
+    }
+    flood.finish();
+}
+
+#[test]
 fn sorted_list_waits_for_one_list_of_each_other_connection_at_most() {
     let mut flood = Flood::new(3);
     flood.fill(20_000, 0);
