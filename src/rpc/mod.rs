@@ -431,6 +431,7 @@ impl Server {
         core.proposals.is_empty()
             && core.reads.is_empty()
             && core.scheduler.is_idle()
+            && core.scheduler.streams.large_ranges() == 0
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()

@@ -869,3 +869,27 @@ fn large_websocket_message_is_sent_in_fragments() {
     let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
     assert_eq!(json["result"]["events"].as_array().unwrap().len(), 9_000);
 }
+
+#[test]
+fn large_json_response_is_completed_after_a_stop_or_a_half_close() {
+    for stops in [true, false] {
+        let mut fixture = filled(3_000);
+        let id = http1(&mut fixture, &post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#));
+        (0..3).for_each(|_| fixture.settle());
+        match stops {
+            true => fixture.server.stop(fixture.now_ms),
+            false => fixture.endpoint().end_input(id),
+        }
+        let mut text = String::new();
+        for _ in 0..100 {
+            text += &taken(&mut fixture, id);
+            let is_complete = text.ends_with("\r\n0\r\n\r\n");
+            assert_eq!(
+                [fixture.server.should_close(id), fixture.server.is_drained()],
+                [is_complete; 2]
+            );
+            fixture.settle();
+        }
+        assert!(fixture.server.should_close(id));
+    }
+}

@@ -816,7 +816,8 @@ impl Connections {
             Protocol::Unknown(_) | Protocol::RemoteHttp2 => connection.closing,
             Protocol::Http2(h2) => h2.is_closed() || (connection.closing && !h2.wants_output()),
             Protocol::Http1(http1) => {
-                (http1.is_closed() || connection.closing) && http1.output_len() == 0
+                let is_done = connection.closing && connection.large_ranges == 0;
+                (http1.is_closed() || is_done) && http1.output_len() == 0
             }
         }
     }
