@@ -273,7 +273,7 @@ pub const INFLATED_BYTE_COST: u64 = 2;
 /// The cost of building a page such as `/metrics`, and that of a reflection response.
 pub const PAGE_COST: u64 = 1_000_000;
 pub const REFLECTION_COST: u64 = 50_000;
-/// The cost of producing a byte of JSON.
+/// The cost of producing or parsing a byte of JSON.
 pub const JSON_BYTE_COST: u64 = 3;
 
 /// Maximum number of lock and election calls in progress. Chosen to bound memory: each call needs a watcher and a few

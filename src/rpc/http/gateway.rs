@@ -185,6 +185,7 @@ impl Server {
         data: &[u8],
         now_ms: u64,
     ) {
+        self.core.scheduler.received += data.len() as u64 * limits::JSON_BYTE_COST;
         self.read_body(id, stream, data, now_ms);
         let bytes_max = self.core.message_bytes_max() * limits::JSON_BYTES_PER_BYTE;
         let Some(connection) = self.connections.get(id) else { return };

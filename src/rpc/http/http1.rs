@@ -130,6 +130,10 @@ impl Connection {
         let taken = self.output.len().min(max);
         out.extend_from_slice(&self.output[..taken]);
         self.output.advance(taken);
+        // No limit counts the capacity that a large response leaves behind.
+        if self.output.is_empty() && taken > limits::HTTP1_INPUT_MAX_BYTES {
+            self.output = BytesMut::new();
+        }
     }
 
     pub fn is_closed(&self) -> bool {

@@ -172,3 +172,16 @@ fn chunks_of_a_range_stream_shrink_with_the_budget() {
     let unsent = flood.fixture.server.connections.output.bytes();
     assert!((1..800_000).contains(&unsent), "{unsent}");
 }
+
+#[test]
+fn http1_output_that_waits_at_a_worker_is_counted() {
+    let mut flood = Flood::with_worker(1, true);
+    flood.time(0, PUT, &put("a", vec![1; 300_000]));
+    let (now_ms, worker) = (flood.fixture.now_ms, flood.fixture.endpoint());
+    let id = worker.connect(ListenerKind::Client, now_ms).unwrap();
+    let request =
+        "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
+    worker.receive(id, request.into(), now_ms);
+    (0..5).for_each(|_| flood.turn());
+    assert!(flood.fixture.server.connections.output.bytes() > 200_000);
+}

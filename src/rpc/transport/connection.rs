@@ -608,9 +608,10 @@ impl Connection {
 
     /// The number of output bytes that are queued on all streams of the connection and not sent yet.
     pub fn queued_total(&mut self) -> usize {
+        let at_worker = self.remote.as_ref().map_or(0, |it| it.queued_total);
         match self.sender() {
             Sender::Http2(h2) => h2.queued_total(),
-            Sender::Http1(http1) => http1.output_len(),
+            Sender::Http1(http1) => http1.output_len() + at_worker,
             Sender::None => 0,
         }
     }

@@ -18,7 +18,7 @@ pub struct Remote {
     commands: Rc<RefCell<WorkerCommands>>,
     /// Output bytes of this connection that were handed to the I/O worker thread, and that it has not yet reported as
     /// sent.
-    pub(super) queued_total: usize,
+    pub(in crate::rpc) queued_total: usize,
     queued: FxHashMap<StreamId, usize>,
     /// Whether the I/O worker thread has paused reading from this connection, until the main thread tells it to resume.
     pub(super) is_paused: bool,
