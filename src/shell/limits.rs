@@ -29,6 +29,9 @@ pub const READ_WINDOW_MIN_BYTES: usize = 16 << 10;
 /// output that one HTTP/2 stream may have queued, including frame headers.
 pub const FLUSH_BYTES_MAX: usize = 528 << 10;
 
+/// A connection that the server has ended is aborted if its client reads none of the last output for this long.
+pub const CLOSING_STALL_MAX: Duration = Duration::from_secs(120);
+
 /// The memory budget does not count output that waits for a full socket. While a thread has more than this, its sends are
 /// only `SHORT_FLUSH_BYTES` long.
 pub const STALLED_BYTES_MAX: usize = 8 << 20;

@@ -122,6 +122,10 @@ impl Clients {
         self.endpoint.borrow_mut().wants_read(connection.id())
     }
 
+    pub fn should_close(&self, connection: &Connection) -> bool {
+        self.endpoint.borrow_mut().should_close(connection.id())
+    }
+
     pub fn received(&self, connection: &Connection, data: Bytes) {
         self.endpoint.borrow_mut().receive(connection.id(), data, self.clock.now_ms());
         self.wake.notify();

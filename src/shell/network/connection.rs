@@ -14,7 +14,7 @@
 use crate::h2::IoVectors;
 use crate::rpc::ConnId;
 use crate::shell::limits::{
-    LINGER, READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES,
+    CLOSING_STALL_MAX, LINGER, READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES,
 };
 use crate::shell::network::clients::Clients;
 use crate::shell::network::socket::{Sent, Socket};
@@ -231,10 +231,16 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
 async fn write_rest(clients: Rc<Clients>, connection: Rc<Connection>, rest: Vec<u8>) {
     let mut done = 0;
     while let Some(data) = rest.get(done..).filter(|data| !data.is_empty()) {
-        match poll_fn(|context| connection.socket.poll_write(context, data)).await {
-            Ok(written) => done += written,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(_) => break,
+        let write = poll_fn(|context| connection.socket.poll_write(context, data).map(Some));
+        let give_up = async {
+            runtime::sleep(CLOSING_STALL_MAX).await;
+            None
+        };
+        match futures_lite::future::or(write, give_up).await {
+            Some(Ok(written)) => done += written,
+            Some(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
+            None if connection.is_open() && !clients.should_close(&connection) => {}
+            Some(Err(_)) | None => break,
         }
     }
     connection.stalled.set(false);
