@@ -146,7 +146,8 @@ pub const LARGE_RANGES_MAX: usize = 4_096;
 pub const LARGE_RANGES_SOFT: usize = 128;
 pub const CONNECTION_LARGE_RANGES: usize = 2;
 
-/// The memory of all lists that are being sorted. Those that are sorted and not yet read may take as much again.
+/// The memory of all lists that are being sorted. Sorted ones that are not read have the same limit, and one more list for
+/// each connection.
 pub const SORTS_BYTES_MAX: usize = 64 << 20;
 
 /// The cost of the work that another thread does on a large response before it hands the output to the main thread.

@@ -170,9 +170,9 @@ struct Core {
     now_ms: u64,
     /// Wall-clock offset: `unix_ms_at_zero + now_ms` is the Unix time in milliseconds.
     unix_ms_at_zero: u64,
-    /// Whether sending to a client has just freed output space that a paused response may be waiting for. If so, the
-    /// next event-loop iteration must run at once, to resume that response.
-    drained: bool,
+    /// Whether the next turn must run at once: sending has freed room that a paused response may wait for, or a request
+    /// has reached the node after its part of this turn.
+    needs_turn: bool,
     next_memory_warning_ms: u64,
 }
 
@@ -213,7 +213,7 @@ impl Server {
                 next_scan_ms: now_ms,
                 now_ms,
                 unix_ms_at_zero: 0,
-                drained: false,
+                needs_turn: false,
                 next_memory_warning_ms: 0,
             },
             connections: Connections::default(),
@@ -324,7 +324,7 @@ impl Server {
         let core = &mut self.core;
         core.now_ms = now_ms;
         core.turn_ms.store(now_ms, Relaxed);
-        core.drained = false;
+        core.needs_turn = false;
         core.reset_search_budget();
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
@@ -448,8 +448,7 @@ impl Server {
     /// The time by which the next event-loop iteration (`turn`) must run, even if no input arrives.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let has_queued_work = core.locks.searches.is_busy();
-        let busy = core.drained || core.watch.is_behind || has_queued_work;
+        let busy = core.needs_turn || core.watch.is_behind || core.locks.searches.is_busy();
         if busy
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()

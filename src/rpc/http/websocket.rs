@@ -128,7 +128,6 @@ fn unmask(data: &mut [u8], mask: [u8; 4], at: usize) {
     }
 }
 
-/// Appends a text frame.
 /// Appends a part of a text message.
 pub fn text(part: &[u8], (is_first, is_last): (bool, bool), out: &mut BytesMut) {
     let opcode = if is_first { TEXT } else { CONTINUATION };

@@ -15,7 +15,7 @@ use crate::rpc::error::RpcError;
 use crate::rpc::streaming::SliceStatus;
 use crate::rpc::streaming::sorts::Sorts;
 use crate::rpc::transport::connection::{
-    Call, ConnId, Connection, Connections, Protocol, StreamKey,
+    Call, ConnId, Connection, Connections, Plain, Protocol, StreamKey,
 };
 use crate::rpc::{Core, limits};
 
@@ -165,7 +165,7 @@ impl Core {
             Some(Call::Open(_)) => self.serve_compressed_request(connections, key),
             Some(Call::Watch(_)) => self.serve_watch_request(connections, key),
             Some(Call::Reflection(_)) => self.serve_reflection(connections, key),
-            Some(Call::Plain(_)) => Ok(self.serve_page(connections, key)),
+            Some(Call::Plain(Plain::Page(_))) => Ok(self.serve_page(connections, key)),
             _ => Ok(SliceStatus::Finished),
         };
         result.unwrap_or_else(|error| {
@@ -198,7 +198,7 @@ impl Core {
         if let Some(message) = message? {
             self.message(connections, key.connection, stream, message, None);
             // The node may already have had its part of this turn.
-            self.drained = true;
+            self.needs_turn = true;
         }
         let goes_on = self.scheduler.streams.contains(key);
         Ok(if goes_on { SliceStatus::More } else { SliceStatus::Finished })

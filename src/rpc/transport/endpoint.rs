@@ -125,7 +125,7 @@ impl Server {
             || !core.maintenance.backups.is_empty()
             || core.scheduler.has_blocked()
             || core.watch.hub.unsynced() > 0;
-        self.core.drained |= waiting && !out.is_empty();
+        self.core.needs_turn |= waiting && !out.is_empty();
         if let Some(connection) = self.connections.get(id)
             && let Protocol::Http1(http1) = &connection.protocol
             && http1.has_more()

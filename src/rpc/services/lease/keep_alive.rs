@@ -109,7 +109,7 @@ impl Core {
         call.queue.push_back(Renewal { number, lease, header, ttl_s: None });
         connection.renewals.set(connection.renewals.bytes() + limits::RENEWAL_BYTES);
         // The node may already have had its part of this turn.
-        self.drained = true;
+        self.needs_turn = true;
         Ok(())
     }
 
