@@ -276,7 +276,7 @@ impl World {
             Action::Read => member.read(floor),
             Action::Checkpoint => {
                 let readable = self.random.below(40) as usize;
-                member.checkpoint(self.random.below(12), readable);
+                member.checkpoint(self.random.below(4), readable);
             }
             Action::Campaign => member.raft.iter_mut().for_each(Raft::campaign),
             Action::Restart if member.raft.is_none() => member.start(),
