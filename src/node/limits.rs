@@ -77,6 +77,10 @@ pub const CHANGE_BYTES_MAX: usize = 2 << 20;
 /// (`raft::limits::UNCOMMITTED_BYTES_MAX`).
 pub const LOG_PENDING_BYTES_MAX: usize = 128 << 20;
 
+/// A follower takes no further entries while this many bytes wait to be written, or to be applied. A leader has no more
+/// than that uncommitted.
+pub(super) const FOLLOWER_BACKLOG_BYTES_MAX: u64 = 64 << 20;
+
 /// When the in-memory log exceeds this many bytes, the older half of its applied entries is dropped, even if a follower
 /// may still need them. The value is above the limit on uncommitted bytes, and far below the memory of a small machine.
 pub const LOG_KEPT_BYTES_MAX: usize = 128 << 20;

@@ -15,6 +15,7 @@ mod dropped;
 mod encryption;
 mod failover;
 mod fixture;
+mod flow_control;
 mod histories;
 mod ids;
 mod leases;

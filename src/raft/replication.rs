@@ -184,8 +184,12 @@ impl Raft {
         progress.heard(ticks);
         progress.confirmed_round = progress.confirmed_round.max(round);
         match progress.state {
-            // The follower is reachable, and the last probe may have been lost, so allow another.
-            ProgressState::Probe { .. } => progress.state = ProgressState::Probe { sent: false },
+            // The follower is reachable, and the last probe may have been lost, so allow another. Heartbeats for reads are
+            // too frequent for that.
+            ProgressState::Probe { .. } if progress.may_force_append => {
+                progress.may_force_append = false;
+                progress.state = ProgressState::Probe { sent: false };
+            }
             ProgressState::Replicate if progress.matched < last && progress.may_force_append => {
                 progress.may_force_append = false;
                 progress.needs_append = true;
@@ -195,7 +199,7 @@ impl Raft {
                     self.mark(Mark::FullWindowOpened);
                 }
             }
-            ProgressState::Replicate | ProgressState::Snapshot { .. } => {}
+            _ => {}
         }
         self.respond_to_confirmed_reads();
     }

@@ -244,6 +244,14 @@ impl CheckpointPolicy {
         self.is_beyond(store, OVERRUN_BYTES)
     }
 
+    /// Whether committed entries must wait for the running checkpoint. The pages that readers keep do not count, because
+    /// no client may stop the member. On a full disk, the next entry may be the one that frees space.
+    pub fn holds_entries(&self, store: &Store) -> bool {
+        store.checkpoint_running()
+            && !store.is_short_of_space()
+            && store.dirty_bytes() > self.total(store) + 2 * OVERRUN_BYTES
+    }
+
     /// Returns how many more bytes of store pages may get dirty before client writes have to wait for the disk.
     pub fn dirty_headroom_bytes(&self, store: &Store) -> u64 {
         self.total(store).saturating_sub(store.dirty_bytes())

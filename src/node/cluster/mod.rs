@@ -4,6 +4,7 @@ mod attributes;
 pub(super) mod autopilot;
 pub(super) mod etcd_interop;
 pub(super) mod failover;
+mod flow_control;
 pub(super) mod leadership;
 pub(super) mod learner_records;
 pub(super) mod level;

@@ -178,7 +178,7 @@ impl Node {
             return;
         }
         if let Body::Append { entries, .. } = &message.body
-            && !self.can_append(from, entries)
+            && (self.is_full() || !self.can_append(from, entries))
         {
             return;
         }

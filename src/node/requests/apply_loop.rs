@@ -26,8 +26,10 @@ impl Node {
         // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
         self.applier.mvcc.set_compression(self.may_compress());
         let dated_to = self.date_commits();
+        let is_held = self.waits_for_checkpoint();
         while !is_changed
-            && self.can_apply()
+            && !is_held
+            && self.has_applicable_entry()
             && let Some(entry) = self.requests.committed.pop_front()
         {
             // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
@@ -90,11 +92,16 @@ impl Node {
                 self.background.checkpoint.replayed();
             }
         }
+        self.requests.backlog.remove_to(self.applier.applied_index());
         Ok(is_changed)
     }
 
     /// Whether the next committed entry can be applied without waiting for the disk.
     pub(in crate::node) fn can_apply(&self) -> bool {
+        self.has_applicable_entry() && !self.waits_for_checkpoint()
+    }
+
+    fn has_applicable_entry(&self) -> bool {
         let store = &self.applier.store;
         if store.is_suspended() {
             let waits = store.is_spilling() || self.background.checkpoint.needs_spill(store);

@@ -3,6 +3,7 @@
 pub(super) mod admission;
 pub(super) mod apply_loop;
 pub(super) mod audit;
+mod backlog;
 pub(super) mod ids;
 mod lease_expiry;
 pub(super) mod lease_requests;
@@ -18,6 +19,7 @@ use super::Refusal;
 use super::limits::APPLY_SLICES;
 use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
+use backlog::Backlog;
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
@@ -27,6 +29,7 @@ use root_user::RootUser;
 pub(super) struct Requests {
     /// Committed entries that were not applied yet.
     pub committed: VecDeque<Entry>,
+    pub backlog: Backlog,
     /// The log index at which replay at startup ends: the last entry that was in the log then. `None` once that entry
     /// is applied.
     replays_to: Option<u64>,
@@ -60,6 +63,7 @@ impl Requests {
     pub fn new(first_id: u64, replays_to: Option<u64>) -> Requests {
         Requests {
             committed: VecDeque::new(),
+            backlog: Backlog::default(),
             replays_to,
             reads: VecDeque::new(),
             lost_reads: Vec::new(),

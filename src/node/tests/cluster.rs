@@ -8,7 +8,7 @@ use crate::apply::envelope::Kind;
 use crate::membership::{Change, Member};
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::CompactionRequest;
-use crate::raft::NodeId;
+use crate::raft::{Body, NodeId};
 
 pub(super) struct Net {
     pub members: Vec<Fixture>,
@@ -17,12 +17,16 @@ pub(super) struct Net {
     cut: BTreeSet<(u64, u64)>,
     /// Members whose log writes never complete.
     pub stalled: BTreeSet<u64>,
+    /// Members whose store operations never complete.
+    pub stalled_stores: BTreeSet<u64>,
     /// Members with a slow log disk, and the maximum duration of a write in milliseconds.
     pub slow: BTreeMap<u64, u64>,
     /// When the write in flight on each slow disk will complete.
     slow_until_ms: BTreeMap<u64, u64>,
     /// The offsets of all snapshot chunks that were sent.
     chunk_offsets: Vec<u64>,
+    /// The number of appends that were sent.
+    pub appends: usize,
     now_ms: u64,
 }
 
@@ -45,9 +49,11 @@ impl Net {
             in_transit: VecDeque::new(),
             cut: BTreeSet::new(),
             stalled: BTreeSet::new(),
+            stalled_stores: BTreeSet::new(),
             slow: BTreeMap::new(),
             slow_until_ms: BTreeMap::new(),
             chunk_offsets: Vec::new(),
+            appends: 0,
             now_ms: 0,
         };
         net.members.iter_mut().for_each(Fixture::start);
@@ -129,7 +135,9 @@ impl Net {
                 if !is_busy && !self.stalled.contains(&fixture.id) {
                     fixture.finish_log_write();
                 }
-                fixture.store_op();
+                if !self.stalled_stores.contains(&fixture.id) {
+                    fixture.store_op();
+                }
                 fixture.snapshot_op();
                 if fixture.reads_log {
                     fixture.read_log();
@@ -148,6 +156,9 @@ impl Net {
             if let PeerMessage::Snapshot(message::SnapshotMessage::Piece { offset, .. }) = &message
             {
                 self.chunk_offsets.push(*offset);
+            }
+            if let PeerMessage::Raft(message) = &message {
+                self.appends += usize::from(matches!(message.body, Body::Append { .. }));
             }
             if self.cut.contains(&(from.0, to.0)) {
                 continue;

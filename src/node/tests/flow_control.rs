@@ -1,0 +1,62 @@
+//! A member whose disk cannot keep up with the writes of the other members' clients.
+
+use super::cluster::Net;
+use crate::node::MemoryBudget;
+use crate::raft::NodeId;
+
+const BUDGET: MemoryBudget = MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 };
+const MIB: usize = 1 << 20;
+
+/// Puts a quarter of a MiB through member `at`.
+fn put(net: &mut Net, at: u64, number: usize) {
+    net.put_now(at, &number.to_string(), &"v".repeat(MIB / 4));
+}
+
+#[test]
+fn follower_with_a_stalled_store_keeps_little_in_memory_and_catches_up_later() {
+    let (mut net, leader, follower) = Net::with_value("a", "1");
+    net.node(follower).set_memory_budget(BUDGET);
+    net.stalled_stores.insert(follower);
+    (0..400).for_each(|number| put(&mut net, leader, number));
+    let node = net.node(follower);
+    let (dirty, log) = (node.applier.store.dirty_bytes() as usize, node.raft().log_bytes());
+    assert!(dirty < 70 * MIB && log < 30 * MIB, "{dirty} {log}");
+    net.stalled_stores.clear();
+    // The fixture runs one store operation in a step.
+    net.run(15_000);
+    net.settle();
+    net.common_digest();
+    assert_eq!(net.leader(), leader);
+}
+
+#[test]
+fn follower_with_a_stalled_log_keeps_little_in_memory_and_catches_up_later() {
+    let (mut net, leader, follower) = Net::with_value("a", "1");
+    net.node(follower).set_memory_budget(BUDGET);
+    net.stalled.insert(follower);
+    (0..80).for_each(|number| put(&mut net, leader, number));
+    let pending = net.node(follower).log.writer.pending_bytes();
+    assert!(pending < 10 * MIB, "{pending}");
+    net.stalled.clear();
+    net.settle();
+    net.common_digest();
+}
+
+#[test]
+fn reads_make_the_leader_repeat_no_append_that_a_follower_has_dropped() {
+    let (mut net, leader, follower) = Net::with_value("a", "1");
+    net.node(follower).set_memory_budget(BUDGET);
+    net.stalled.insert(follower);
+    (0..40).for_each(|number| put(&mut net, leader, number));
+    net.node(leader).unreachable(NodeId(follower));
+    let before = net.appends;
+    for _ in 0..100 {
+        net.node(leader).read();
+        net.step();
+    }
+    assert!(
+        net.appends - before <= 12,
+        "{} appends in ten heartbeat intervals",
+        net.appends - before
+    );
+}
