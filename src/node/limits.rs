@@ -81,6 +81,10 @@ pub const LOG_PENDING_BYTES_MAX: usize = 128 << 20;
 /// than that uncommitted.
 pub(super) const FOLLOWER_BACKLOG_BYTES_MAX: u64 = 64 << 20;
 
+/// A follower throttles its clients for this long after a notice from its leader. That spans a few of the leader's turns.
+pub(super) const CHOKE_NOTICE_MS: u64 = 20;
+pub(super) const CHOKE_NOTICE_INTERVAL_MS: u64 = 5;
+
 /// When the in-memory log exceeds this many bytes, the older half of its applied entries is dropped, even if a follower
 /// may still need them. The value is above the limit on uncommitted bytes, and far below the memory of a small machine.
 pub const LOG_KEPT_BYTES_MAX: usize = 128 << 20;

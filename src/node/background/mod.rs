@@ -313,9 +313,9 @@ impl Node {
         self.background.checkpoint.memory = budget;
     }
 
-    /// Whether the server should throttle writes. That is so while pages get dirty faster than the disk
-    /// writes them, or while keys are written faster than a running MVCC compaction can follow.
-    pub fn is_choked(&self) -> bool {
+    /// Whether pages get dirty faster than the disk writes them, or keys are written faster than a running MVCC
+    /// compaction can follow.
+    pub(in crate::node) fn is_store_choked(&self) -> bool {
         let background = &self.background;
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }

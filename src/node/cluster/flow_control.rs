@@ -3,9 +3,45 @@
 //! A follower that cannot keep up falls behind, and slows the cluster down only if a majority needs it.
 
 use crate::node::Node;
-use crate::node::limits::FOLLOWER_BACKLOG_BYTES_MAX;
+use crate::node::limits::{CHOKE_NOTICE_INTERVAL_MS, CHOKE_NOTICE_MS, FOLLOWER_BACKLOG_BYTES_MAX};
+use crate::node::message::{PeerMessage, Refusal};
+use crate::raft::NodeId;
+
+/// Tells a follower that the leader is choked. No proposal has this attempt, so earlier releases ignore it.
+const CHOKE_NOTICE: PeerMessage =
+    PeerMessage::Refused { id: 0, attempt: 0, refusal: Refusal::Later };
+
+#[derive(Default)]
+pub(super) struct ChokeNotices {
+    next_ms: u64,
+    /// The leader counts as choked until this time.
+    until_ms: u64,
+}
 
 impl Node {
+    /// Makes the followers throttle their clients while this leader throttles its own. Otherwise their writes would take it
+    /// to the limit at which all writes stall.
+    pub(in crate::node) fn announce_choke(&mut self) {
+        if self.now_ms < self.cluster.choke.next_ms || !self.is_store_choked() {
+            return;
+        }
+        self.cluster.choke.next_ms = self.now_ms + CHOKE_NOTICE_INTERVAL_MS;
+        for id in self.applier.cluster.voters().map(|it| NodeId(it.id)) {
+            if id != self.raft.id() && !self.is_etcd(id) {
+                self.messages.push((id, CHOKE_NOTICE));
+            }
+        }
+    }
+
+    pub(super) fn handle_choke_notice(&mut self) {
+        self.cluster.choke.until_ms = self.now_ms + CHOKE_NOTICE_MS;
+    }
+
+    /// Whether the server should throttle writes, because this member or its leader cannot keep up with them.
+    pub fn is_choked(&self) -> bool {
+        self.now_ms < self.cluster.choke.until_ms || self.is_store_choked()
+    }
+
     /// Whether the committed entries wait, because applying them would change too many pages.
     pub(in crate::node) fn waits_for_checkpoint(&self) -> bool {
         let store = &self.applier.store;

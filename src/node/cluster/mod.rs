@@ -20,6 +20,7 @@ use crate::raft::{LogIndex, NodeId};
 use autopilot::Autopilot;
 use etcd_interop::EtcdInterop;
 use failover::Failover;
+use flow_control::ChokeNotices;
 use leadership::Leadership;
 use peers::{AppendCounts, ContactPeriod};
 
@@ -42,6 +43,7 @@ pub(super) struct ClusterState {
     /// Members with an open peer connection, and the time at which it was established.
     linked: Vec<(NodeId, u64)>,
     pub appends: AppendCounts,
+    choke: ChokeNotices,
     pub interop: EtcdInterop,
     autopilot: Autopilot,
     /// Index of the last member removal that was applied since startup.
@@ -75,6 +77,7 @@ impl ClusterState {
             older: BTreeSet::new(),
             linked: Vec::new(),
             appends: AppendCounts::default(),
+            choke: ChokeNotices::default(),
             interop: EtcdInterop::default(),
             autopilot: Autopilot::default(),
             last_removal: LogIndex(0),

@@ -52,6 +52,7 @@ impl Node {
             PeerMessage::Propose { id, attempt, term, kind, entry } => {
                 self.handle_propose(from, Forwarded { id, attempt, term, kind, entry });
             }
+            PeerMessage::Refused { id: 0, attempt: 0, .. } => self.handle_choke_notice(),
             PeerMessage::Refused { id, attempt, refusal } => self.refused(id, attempt, refusal),
             PeerMessage::Gone => self.handle_gone(from),
             PeerMessage::Supports { level } => self.handle_supports(from, level),

@@ -575,6 +575,9 @@ impl Node {
         } else {
             self.append(kind, entry)
         };
+        if matches!(result, Ok(()) | Err(Refusal::Later)) {
+            self.announce_choke();
+        }
         if let Err(refusal) = result {
             self.messages.push((from, PeerMessage::Refused { id, attempt, refusal }));
         }

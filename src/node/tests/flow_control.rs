@@ -60,3 +60,22 @@ fn reads_make_the_leader_repeat_no_append_that_a_follower_has_dropped() {
         net.appends - before
     );
 }
+
+#[test]
+fn followers_throttle_their_clients_while_the_leader_is_choked() {
+    let (mut net, leader, follower) = Net::with_value("a", "1");
+    net.node(leader).set_memory_budget(BUDGET);
+    net.stalled_stores.insert(leader);
+    for number in 0.. {
+        if net.node(leader).is_choked() {
+            break;
+        }
+        assert!(!net.node(follower).is_choked());
+        put(&mut net, follower, number);
+    }
+    let id = net.put(follower, "a", "2");
+    net.until("the follower is told", |net| net.node(follower).is_choked());
+    net.run(80);
+    assert!(net.outcome(follower, id).is_some(), "the write itself is not deferred");
+    assert!(!net.node(follower).is_choked(), "the notice expires");
+}
