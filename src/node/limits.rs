@@ -48,6 +48,9 @@ pub const LARGE_REQUEST_BYTES: usize = 4_000;
 pub const LARGE_OPEN_BYTES_MAX: usize = 16 << 20;
 pub const LARGE_OPEN_BYTES_MIN: usize = 1 << 20;
 pub const LARGE_OPEN_SLOW_MS: u64 = 1_000;
+/// That limit also follows the time which large proposals take (`requests/delay_limit.rs`). They may take this much longer
+/// than small ones. The log's write time does not count for them, because it grows with their queue.
+pub(super) const LARGE_SLACK_US: u64 = 5_000;
 
 /// Maximum bytes of log entries that may be uncommitted or not yet on disk when a large proposal is admitted. Beyond
 /// that, large proposals wait. The value is 2.5 times one member's limit on pending large proposals. For proposals that

@@ -57,6 +57,7 @@ pub use log::record::{ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
 pub use log::recovery::{OpenError, Recovered};
 pub(crate) use memory::MemoryBudget;
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};
+pub(crate) use requests::delay_limit::{Applied, DelayLimit};
 pub use requests::ids::ClockId;
 pub use requests::lease_requests::LeaseResponse;
 pub use requests::prefetch::{PageLoad, PageWait};

@@ -345,13 +345,14 @@ impl Core {
         outcome: Outcome,
         cost: u64,
     ) {
-        let Some(Proposal { caller, then, .. }) = self.proposals.remove(&outcome.id) else {
+        let Some(Proposal { caller, then, since_ms }) = self.proposals.remove(&outcome.id) else {
             // No call waits for this entry. If a lock call timed out, its key still needs cleanup.
             if let Ok(reply) = outcome.result {
                 self.applied_late(outcome.id, reply);
             }
             return;
         };
+        self.scheduler.window.note_applied(self.node.applied_now(since_ms));
         self.scheduler.window.remove(caller.cost);
         if let Some(connection) = connections.get(caller.connection) {
             connection.flows.note_applied(caller.class, cost);

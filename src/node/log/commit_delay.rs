@@ -75,6 +75,10 @@ impl CommitDelay {
         }
     }
 
+    pub(super) fn write_us(&self) -> u64 {
+        self.write_us
+    }
+
     /// Whether the next WAL write may begin now, instead of waiting for more requests. `open` is the number of pending
     /// requests.
     pub fn may_begin(&mut self, open: usize, now_us: u64) -> bool {

@@ -74,6 +74,11 @@ impl Log {
         }
     }
 
+    /// The average duration of a write.
+    pub fn write_us(&self) -> u64 {
+        self.commit_delay.write_us()
+    }
+
     fn note_write(&mut self, segment: wal::SegmentId, offset: u64, bytes: usize) {
         self.compression.write_issued(bytes);
         self.write_ends.push_back(wal::Position { segment, offset: offset + bytes as u64 });

@@ -5,23 +5,40 @@
 
 use std::collections::BTreeMap;
 
+use super::delay_limit::{Applied, DelayLimit};
 use crate::node::Node;
 use crate::node::limits::{
     BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_RETRIED_BYTES_MAX, DIRTY_RESERVE_BYTES,
     FORWARDED_ATTEMPTS_YIELDING, LARGE_OPEN_BYTES_MAX, LARGE_OPEN_BYTES_MIN, LARGE_OPEN_SLOW_MS,
-    LARGE_REQUEST_BYTES,
+    LARGE_REQUEST_BYTES, LARGE_SLACK_US,
 };
-use crate::raft::NodeId;
+use crate::raft::{NodeId, Term};
 
 /// This member's pending proposals of more than `LARGE_REQUEST_BYTES` bytes, with the size and start time of each. They
 /// are tracked so that their total size can be limited.
-#[derive(Default)]
 pub(in crate::node) struct LargeProposals {
     open: BTreeMap<u64, (usize, u64)>,
     bytes: usize,
+    limit: DelayLimit,
+}
+
+impl Default for LargeProposals {
+    fn default() -> LargeProposals {
+        let limit = DelayLimit::new(2 * LARGE_OPEN_BYTES_MIN as u64..=LARGE_OPEN_BYTES_MAX as u64);
+        LargeProposals { open: BTreeMap::new(), bytes: 0, limit }
+    }
 }
 
 impl LargeProposals {
+    /// Records that proposal `id` was applied, if it is a large one.
+    #[inline]
+    pub(super) fn note_applied(&mut self, id: u64, term: Term, now_ms: u64) {
+        if let Some(&(_, proposed_ms)) = self.open.get(&id) {
+            let applied = Applied { proposed_ms, now_ms, term, slack_us: LARGE_SLACK_US };
+            self.limit.adjust(applied, self.bytes as u64);
+        }
+    }
+
     pub(in crate::node) fn insert(&mut self, id: u64, bytes: usize, now_ms: u64) {
         self.open.insert(id, (bytes, now_ms));
         self.bytes += bytes;
@@ -59,6 +76,13 @@ impl Node {
         self.requests.proposals.large.bytes
     }
 
+    /// Describes a proposal that was just applied. It may have waited for one write of the log, and then for its own.
+    #[inline]
+    pub(crate) fn applied_now(&self, proposed_ms: u64) -> Applied {
+        let slack_us = 2 * self.log.write_us();
+        Applied { proposed_ms, now_ms: self.now_ms, term: self.raft.term(), slack_us }
+    }
+
     /// Whether a large client request of `bytes` bytes fits into the log now. While the node
     /// [is choked](Node::is_choked), the caller must also throttle such requests.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
@@ -69,6 +93,7 @@ impl Node {
         };
         // The lower bound keeps large writes moving, however far behind the checkpoints are.
         let open_max = room
+            .min(self.requests.proposals.large.limit.get() as usize)
             .min(self.memory_budget().client_share(LARGE_OPEN_BYTES_MAX))
             .max(LARGE_OPEN_BYTES_MIN);
         fits(self.large_proposal_bytes(), bytes, open_max)

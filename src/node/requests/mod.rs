@@ -4,6 +4,7 @@ pub(super) mod admission;
 pub(super) mod apply_loop;
 pub(super) mod audit;
 mod backlog;
+pub(super) mod delay_limit;
 pub(super) mod ids;
 mod lease_expiry;
 pub(super) mod lease_requests;

@@ -655,6 +655,7 @@ impl Node {
         output: &mut Output,
     ) {
         if self.is_own(outcome.id) {
+            self.requests.proposals.large.note_applied(outcome.id, self.raft.term(), self.now_ms);
             self.requests.proposals.close(outcome.id);
             self.requests.outcome_costs.push(cost);
             output.outcomes.push(outcome);

@@ -1,5 +1,6 @@
 //! Keeps the queue of proposals short in time, because no write can pass another one in the log.
 
+use crate::node::{Applied, DelayLimit};
 use crate::rpc::limits::WRITE_WINDOW_COST;
 
 /// The cost that one core handles in a millisecond.
@@ -8,9 +9,13 @@ const COST_PER_MS: u64 = 1_000_000;
 const TRICKLE_BURST_MS: u64 = 16;
 /// The cost of large and costly writes that may trickle in a millisecond. That is about one pod in two milliseconds.
 const COSTLY_TRICKLE_PER_MS: u64 = 4_000;
+/// However late the proposals are, there is room for 500 puts. The upper bound exceeds the cost of all puts that can be open.
+const DELAY_LIMIT: DelayLimit = DelayLimit::new(2_000_000..=64_000_000);
+/// Without an outcome for this long, the open proposals may be lost, and must not keep others out.
+const SILENCE_MS: u64 = 100;
 
-#[derive(Default)]
 pub struct WriteWindow {
+    limit: DelayLimit,
     /// The estimated cost of the proposals that have no outcome yet.
     open: u64,
     /// A leaky bucket: the cost of all proposals, less `COST_PER_MS` for each millisecond up to `last_ms`.
@@ -23,12 +28,30 @@ pub struct WriteWindow {
     costly_trickle_ms: u64,
 }
 
+impl Default for WriteWindow {
+    fn default() -> WriteWindow {
+        let (open, recent, last_ms, trickle_ms, costly_trickle_ms) = Default::default();
+        WriteWindow { limit: DELAY_LIMIT, open, recent, last_ms, trickle_ms, costly_trickle_ms }
+    }
+}
+
 impl WriteWindow {
     /// Whether another write may be proposed. `is_applying` says that committed entries wait for the processor. If none
     /// do, the proposals wait for a disk or the network, and a full window must not leave the processor idle.
     #[inline]
     pub fn has_room(&self, is_applying: bool, now_ms: u64) -> bool {
-        self.open < WRITE_WINDOW_COST || (!is_applying && self.recent(now_ms) < WRITE_WINDOW_COST)
+        let is_silent = || self.limit.changed_ms() + SILENCE_MS < now_ms;
+        match is_applying {
+            true => self.open < self.limit.get().min(WRITE_WINDOW_COST),
+            false if self.open >= self.limit.get() && !is_silent() => false,
+            false => self.open < WRITE_WINDOW_COST || self.recent(now_ms) < WRITE_WINDOW_COST,
+        }
+    }
+
+    /// Call this before the proposal is removed.
+    #[inline]
+    pub fn note_applied(&mut self, applied: Applied) {
+        self.limit.adjust(applied, self.open);
     }
 
     /// Whether another write keeps the rate below one a millisecond.

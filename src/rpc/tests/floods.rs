@@ -156,6 +156,45 @@ fn modest_write_passes_a_flood_of_small_costly_or_large_writes() {
     }
 }
 
+/// Keeps `calls` puts open for 60 turns that take `turn_ms` more. Returns the most open proposals in the last ten.
+fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, turn_ms: u64) -> usize {
+    let open = (0..60).map(|_| {
+        (flood.open.len()..calls)
+            .for_each(|n| flood.call(n % 4, PUT, &put("flood", vec![1; value_bytes])));
+        flood.fixture.now_ms += turn_ms;
+        flood.turn();
+        flood.fixture.server.node().pending_proposals()
+    });
+    open.skip(50).max().unwrap()
+}
+
+#[test]
+fn fewer_writes_enter_the_log_while_applying_is_slower_than_estimated() {
+    let mut flood = Flood::new(4);
+    flood.time(0, PUT, &put("first", vec![]));
+    let [slow, fast] = [20, 0].map(|turn_ms| open_proposals(&mut flood, 4_000, 0, turn_ms));
+    assert!(slow < 800 && fast > 1_500, "{slow} {fast}");
+}
+
+#[test]
+fn fewer_large_writes_enter_the_log_while_they_queue_for_the_disk() {
+    let mut flood = Flood::new(4);
+    flood.time(0, PUT, &put("first", vec![1; 15_000]));
+    let most_bytes = [0; 3].map(|_| {
+        (0..400).for_each(|n| flood.call(n % 4, PUT, &put("flood", vec![1; 15_000])));
+        let mut most = 0;
+        while !flood.open.is_empty() {
+            // Only the log's writes take time.
+            let is_writing = flood.fixture.server.node().unapplied() == 0;
+            flood.fixture.now_ms += if is_writing { 50 } else { 0 };
+            most = most.max(flood.fixture.server.node().large_proposal_bytes());
+            flood.turn();
+        }
+        most
+    });
+    assert!(most_bytes[2] < 4 << 20, "{most_bytes:?}");
+}
+
 #[test]
 fn more_connections_gain_a_certificate_nothing() {
     let mut flood = Flood::new(10);
