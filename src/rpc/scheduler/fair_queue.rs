@@ -100,8 +100,13 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
     }
 
     pub fn charge(&mut self, user: User, flow: F, cost: u64) {
+        self.charge_weighted(user, flow, cost, cost);
+    }
+
+    /// Like [`FairQueue::charge`], but among the flows of the user, the work counts only as `flow_cost`.
+    pub fn charge_weighted(&mut self, user: User, flow: F, cost: u64, flow_cost: u64) {
         let Some(flows) = self.flows.get_mut(&user) else { return };
-        flows.charge(flow, cost);
+        flows.charge(flow, flow_cost);
         self.users.charge(user, cost);
         if !flows.ready.is_empty() {
             self.users.push(user, CREDIT_MAX);

@@ -323,9 +323,9 @@ impl Core {
         {
             match flow {
                 FlowId::Calls(id, class) => {
-                    let (cost, obstacle) = self.run_flow(connections, (id, class));
+                    let (cost, weighted, obstacle) = self.run_flow(connections, (id, class));
                     total += cost;
-                    self.scheduler.queue(class).charge(user, flow, cost);
+                    self.scheduler.queue(class).charge_weighted(user, flow, cost, weighted);
                     if let Some(connection) = self.keep_listed(connections, (id, class)) {
                         self.scheduler.list(connection, (user, class), obstacle);
                     }
@@ -341,19 +341,20 @@ impl Core {
         }
     }
 
-    /// Runs several jobs of one flow, so that their responses share a system call. Returns their cost.
+    /// Runs several jobs of one flow, so that their responses share a system call. Returns their cost, also
+    /// [weighted](Class::weighted).
     fn run_flow(
         &mut self,
         connections: &mut Connections,
         (id, class): (ConnId, Class),
-    ) -> (u64, Option<Resource>) {
-        let mut cost = 0;
+    ) -> (u64, u64, Option<Resource>) {
+        let (mut cost, mut weighted) = (0, 0);
         while cost < limits::QUANTUM_COST
             && (!class.is_write() || self.may_propose())
             && let Some(connection) = connections.get(id)
         {
             if let obstacle @ Some(_) = self.obstacle(connection, class) {
-                return (cost, obstacle);
+                return (cost, weighted, obstacle);
             }
             if class == Class::LargeWrite
                 && let Some(Job { work: Work::Call(message, _), .. }) =
@@ -361,12 +362,15 @@ impl Core {
                 && !self.node.has_room_for(message.len())
             {
                 self.scheduler.large_bytes = Some(message.len());
-                return (cost, Some(Resource::Log));
+                return (cost, weighted, Some(Resource::Log));
             }
             let Some(job) = connection.flows.pop(class) else { break };
-            cost += self.run_job(connections, class, *job);
+            let open_calls = job.caller.open_calls;
+            let job_cost = self.run_job(connections, class, *job);
+            cost += job_cost;
+            weighted += class.weighted(job_cost, open_calls);
         }
-        (cost, None)
+        (cost, weighted, None)
     }
 
     fn run_job(&mut self, connections: &mut Connections, class: Class, job: Job) -> u64 {

@@ -196,6 +196,22 @@ fn fewer_large_writes_enter_the_log_while_they_queue_for_the_disk() {
 }
 
 #[test]
+fn connection_with_few_calls_keeps_its_rate_while_hundreds_share_a_trickle() {
+    let mut flood = with_stalled_checkpoint(Node::is_choked);
+    for n in 2..102 {
+        flood.peers.push(flood.fixture.connect());
+        (0..100).for_each(|_| flood.call(n, PUT, &put("flood", vec![])));
+    }
+    // The first calls of each connection have found few others open.
+    flood.expect_turns_until(|it| it.open.len() < 6_700);
+    for _ in 0..300 {
+        assert!(flood.time(1, PUT, &put("a", vec![])) <= 20);
+        (0..3).for_each(|_| flood.turn());
+    }
+    assert!(!flood.open.is_empty());
+}
+
+#[test]
 fn more_connections_gain_a_certificate_nothing() {
     let mut flood = Flood::new(10);
     for (n, peer) in flood.peers.iter().enumerate() {
