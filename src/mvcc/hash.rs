@@ -25,6 +25,7 @@ use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
 use super::stored::Stored;
+use crate::store::cost::BYTES_PER_UNIT;
 
 const BUCKET: &[u8] = b"key";
 /// Maximum bytes of messages that one step hashes, whatever its budget of changes. Decompressing and hashing that much
@@ -130,6 +131,7 @@ impl HashKv {
             let message = message_of(reader, revision, &record)?;
             check.add(revision, &record, &message)?;
             bytes += message.len();
+            reader.view.charge(message.len() as u64 / BYTES_PER_UNIT);
             if self.takes(reader, revision, &record, self.keeps)? {
                 add_change(&mut self.crc, revision, &record, &message);
             }
@@ -229,6 +231,7 @@ impl HashBucket {
             bump.pass(Some(revision), |key| self.crc = crc32c::crc32c_append(self.crc, key));
             let message = message_of(reader, revision, &record)?;
             bytes += message.len();
+            reader.view.charge(message.len() as u64 / BYTES_PER_UNIT);
             add_change(&mut self.crc, revision, &record, &message);
             self.next = revision.next();
             found = cursor.next()?;

@@ -213,11 +213,6 @@ pub const STALL_TIMEOUT_MS: u64 = 120_000;
 /// of modest connections at twice this number. Chosen so that one core can serve them all in a quarter of a second.
 pub const PENDING_READS_MAX: usize = 100_000;
 
-/// The number of reads that one event-loop iteration resumes after their store pages have been loaded from disk. Chosen
-/// so that serving them takes about half a millisecond. If very many reads are ready, an iteration serves a sixteenth
-/// of them instead, so that their queue cannot grow without limit.
-pub const LOADED_READS_PER_ITERATION: usize = 16;
-
 /// Maximum number of proposals that wait for their commit. The value is twice etcd's
 /// `maxGapBetweenApplyAndCommitIndex`: etcd returns `too many requests` when 5,000 committed entries are not applied
 /// yet.

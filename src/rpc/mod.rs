@@ -325,7 +325,6 @@ impl Server {
         core.now_ms = now_ms;
         core.turn_ms.store(now_ms, Relaxed);
         core.needs_turn = false;
-        core.reset_search_budget();
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
         core.run_waiting_writes(&mut self.connections);
@@ -371,12 +370,9 @@ impl Server {
         core.serve_loaded_reads(&mut self.connections);
         core.run_waiting_reads(&mut self.connections);
         core.feed_watchers(&mut self.connections)?;
-        core.feed_searches(&mut self.connections);
         // After `feed_watchers`: a compaction may only remove revisions that the watchers have been offered.
         core.node.background(now_ms)?;
         core.feed_backups(&mut self.connections);
-        core.step_lease_lists(&mut self.connections);
-        core.step_hashes(&mut self.connections);
         core.step_scans(&mut self.connections);
         core.finish_waiting(&mut self.connections);
         core.notify_progress(&mut self.connections, now_ms);
@@ -432,6 +428,7 @@ impl Server {
             && core.reads.is_empty()
             && core.scheduler.is_idle()
             && core.scheduler.streams.large_ranges() == 0
+            && core.lease.lists.is_empty()
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
@@ -448,14 +445,10 @@ impl Server {
     /// The time by which the next event-loop iteration (`turn`) must run, even if no input arrives.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let busy = core.needs_turn || core.watch.is_behind || core.locks.searches.is_busy();
-        if busy
+        if core.needs_turn
+            || core.watch.is_behind
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()
-            // A hash that waits for pages is not ready to run. The finished load triggers the next iteration.
-            || !(core.maintenance.hashes.is_empty()
-                || core.node.is_loading(core.maintenance.hash_pages))
-            || !core.lease.lists.is_empty()
         {
             return now_ms;
         }
@@ -518,7 +511,6 @@ impl Server {
             .node
             .handle_io(Done::PageLoad(number), Now::without_commit_delay(self.core.now_ms));
         let kv = &mut self.core.kv;
-        // Only queue the reads. `serve_loaded_reads` spreads them over several iterations.
         kv.loaded.extend(kv.cold.remove(&number).unwrap_or_default());
     }
 }
@@ -588,7 +580,7 @@ impl Core {
                 self.end_scans(connections);
                 self.end_large_responses(connections);
                 self.restart_lease_lists();
-                self.restart_search();
+                self.restart_search(connections);
             }
         }
     }

@@ -37,8 +37,6 @@ pub(crate) enum UnaryResult {
     Range(RangeRequest),
     /// A read-only transaction to run on the applied state now. Its response may be large.
     Txn(TxnRequest),
-    /// A Top request. Its response needs the connections.
-    Top(Bytes),
     Later,
 }
 
@@ -103,16 +101,12 @@ impl Core {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         let credentials = &self.credentials(connections, caller);
-        match self.unary(credentials, caller, message, decoded) {
+        match self.unary(connections, credentials, caller, message, decoded) {
             UnaryResult::Now(result) => self.reply(connections, caller, result),
             UnaryResult::Range(range) => {
                 self.schedule_read(connections, Read::Range(caller, range))
             }
             UnaryResult::Txn(txn) => self.schedule_read(connections, Read::Txn(caller, txn)),
-            UnaryResult::Top(message) => {
-                let result = self.top(connections, credentials, message);
-                self.reply(connections, caller, result);
-            }
             UnaryResult::Later => {}
         }
     }
@@ -131,6 +125,7 @@ impl Core {
     /// Authorizes a unary call, and passes it to the handler of its method.
     fn unary(
         &mut self,
+        connections: &mut Connections,
         credentials: &Credentials,
         caller: Caller,
         message: Bytes,
@@ -150,7 +145,7 @@ impl Core {
             Method::LeaseGrant => self.lease_grant(credentials, caller, message),
             Method::LeaseRevoke => self.lease_revoke(credentials, caller, message),
             Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
-            Method::LeaseLeases => self.lease_leases(credentials, caller, message),
+            Method::LeaseLeases => self.lease_leases(connections, caller, message),
             Method::MemberList => self.member_list(caller, message),
             Method::MemberAdd => self.member_add(credentials, caller, message),
             Method::MemberRemove => self.member_remove(credentials, caller, message),
@@ -159,11 +154,11 @@ impl Core {
             Method::MoveLeader => self.move_leader(caller, message),
             Method::Status => self.status(message),
             Method::Alarm => self.alarm(credentials, caller, message),
-            Method::Hash => self.hash(caller, message),
-            Method::HashKv => self.hash_kv(caller, message),
+            Method::Hash => self.hash(connections, caller, message),
+            Method::HashKv => self.hash_kv(connections, caller, message),
             Method::Defragment => self.defragment(caller, message),
             Method::Usage => self.usage(credentials, caller, message),
-            Method::Top => UnaryResult::Top(message),
+            Method::Top => UnaryResult::Now(self.top(connections, credentials, message)),
             Method::History => self.history(credentials, caller, message),
             Method::ReplaceStore => self.replace_store(message),
             Method::HealthCheck => self.health_check(message),

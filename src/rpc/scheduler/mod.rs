@@ -3,7 +3,8 @@
 //! A unary call starts at once unless the [`Resource`] that it needs is saturated. Otherwise it waits in a flow of its
 //! connection ([`flows`]), and a [`FairQueue`] chooses the next flow. All work is counted in the unit of `store::cost`.
 //!
-//! Streamed responses and the requests of streams have a flow too ([`streams`]), and share the budget of the reads.
+//! Streamed responses and the requests of streams have a flow too ([`streams`]), and so have long reads ([`tasks`]).
+//! They share the budget of the reads.
 //!
 //! Health checks and the messages of other members never wait here, and modest lease renewals go first.
 //!
@@ -14,6 +15,7 @@ pub mod flows;
 pub mod job;
 pub mod status;
 mod streams;
+pub mod tasks;
 mod write_window;
 
 use bytes::Bytes;
@@ -26,6 +28,7 @@ use fair_queue::{FairQueue, User};
 pub use job::Class;
 use job::{Job, Work};
 use streams::Streams;
+use tasks::Task;
 use write_window::WriteWindow;
 
 /// The saturated resource that delays a call.
@@ -54,6 +57,7 @@ impl Resource {
 enum FlowId {
     Calls(ConnId, Class),
     Streams(ConnId),
+    Task(Task),
 }
 
 #[derive(Default)]
@@ -170,7 +174,7 @@ impl Core {
 
     /// Whether the next flow in the queue for `class` may be served.
     #[inline]
-    fn has_room(&self, class: Class) -> bool {
+    pub(crate) fn has_room(&self, class: Class) -> bool {
         if !class.is_write() {
             return self.scheduler.spent < limits::TURN_COST;
         }
@@ -283,6 +287,7 @@ impl Core {
     pub(crate) fn run_waiting_reads(&mut self, connections: &mut Connections) {
         self.unblock(connections);
         self.scheduler.offer_streams();
+        self.offer_tasks();
         self.run_queue(connections, Class::Read);
         (self.scheduler.spent, self.scheduler.received) = (0, 0);
     }
@@ -329,6 +334,10 @@ impl Core {
                     if let Some(connection) = self.keep_listed(connections, (id, class)) {
                         self.scheduler.list(connection, (user, class), obstacle);
                     }
+                }
+                FlowId::Task(task) => {
+                    let cost = self.run_task(connections, task);
+                    self.scheduler.reads.charge(user, flow, cost);
                 }
                 FlowId::Streams(id) => {
                     let (cost, has_more) = self.run_streams(connections, id);
@@ -426,7 +435,7 @@ impl Core {
     /// The time at which waiting calls need the next turn, unless input comes first.
     pub(crate) fn scheduler_deadline_ms(&self, now_ms: u64) -> u64 {
         let scheduler = &self.scheduler;
-        if scheduler.has_reads() {
+        if scheduler.has_reads() || self.has_tasks() {
             now_ms
         } else if !scheduler.writes.is_empty() {
             now_ms + u64::from(!self.has_room(Class::Write))

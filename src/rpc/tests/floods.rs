@@ -487,6 +487,30 @@ fn lists_of_the_keys_of_a_lease_make_no_long_turn() {
 }
 
 #[test]
+fn more_connections_gain_a_certificate_no_searches_lists_of_leases_or_hashes() {
+    let paths = [
+        "/v3electionpb.Election/Leader",
+        "/etcdserverpb.Lease/LeaseLeases",
+        "/etcdserverpb.Maintenance/HashKV",
+    ];
+    // An empty request is valid for the other two methods.
+    for (path, name) in paths.into_iter().zip(["key", "", ""]) {
+        let mut flood = Flood::new(13);
+        for (n, peer) in flood.peers.iter().enumerate() {
+            flood.fixture.server.secured(peer.id, Some(if n == 12 { "one" } else { "many" }));
+        }
+        flood.fill(8_000, 0);
+        (1..8_000).for_each(|id| flood.call(0, GRANT, &LeaseGrantRequest { id, ttl: 600 }));
+        flood.finish();
+        let request = LeaderRequest { name: name.into() };
+        (0..16).for_each(|n| flood.call(n.min(12), path, &request));
+        flood.expect_turns_until(|it| it.open.iter().all(|call| call.0 != 12));
+        assert!(flood.open.len() >= 6, "{path}: {} calls are left", flood.open.len());
+        flood.finish();
+    }
+}
+
+#[test]
 fn search_for_a_leader_passes_a_flood_of_long_ones() {
     const LEADER: &str = "/v3electionpb.Election/Leader";
     let mut flood = Flood::new(2);

@@ -13,6 +13,7 @@ use crate::apply::ApplyError;
 use crate::apply::envelope::Kind;
 use crate::mvcc::{LargeResponse, MvccError, is_serializable};
 use crate::proto::etcdserverpb::{AlarmType, CompactionRequest, RangeRequest, TxnRequest};
+use crate::rpc::Core;
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
@@ -20,7 +21,6 @@ use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::rpc::unary::{AfterApply, UnaryResult, apply_error, attempt};
-use crate::rpc::{Core, limits};
 use decode::{DecodedRequest, ValidRequest, txn_of};
 
 /// The state of the KV service.
@@ -168,12 +168,9 @@ impl Core {
         }
     }
 
-    /// Serves reads that had to wait for store pages from disk, and whose pages have now been loaded. Each call of this
-    /// function serves only a few, so that other requests are not delayed.
+    /// Returns the reads whose pages have been loaded to the scheduler.
     pub(crate) fn serve_loaded_reads(&mut self, connections: &mut Connections) {
-        // Take a fixed share of a long queue, so that it cannot grow without limit.
-        for _ in 0..limits::LOADED_READS_PER_ITERATION.max(self.kv.loaded.len() / 16) {
-            let Some(read) = self.kv.loaded.pop_front() else { return };
+        while let Some(read) = self.kv.loaded.pop_front() {
             if read.is_awaited(connections) {
                 self.schedule_read(connections, read);
             }

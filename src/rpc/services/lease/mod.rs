@@ -2,8 +2,6 @@
 
 pub mod keep_alive;
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use prost::encoding::message;
 use rustc_hash::FxHashMap;
@@ -17,13 +15,14 @@ use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use crate::rpc::Core;
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
+use crate::rpc::scheduler::tasks::TaskQueue;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
+use crate::rpc::{Core, limits};
 
 /// Field number of `keys` in a `LeaseTimeToLiveResponse`.
 const TIME_TO_LIVE_KEYS: u8 = 5;
@@ -50,8 +49,9 @@ impl LeaseListTask {
 /// The state of the Lease service.
 #[derive(Default)]
 pub(crate) struct Service {
-    /// Pending LeaseLeases calls. Only the first one makes progress.
-    pub lists: VecDeque<LeaseListTask>,
+    /// The LeaseLeases calls that wait. Only one at a time holds a partial list in memory.
+    pub lists: TaskQueue<Caller>,
+    pub current_list: Option<LeaseListTask>,
     /// The stream of each lease renewal that the leader has not answered yet, by request ID.
     pub keep_alives: FxHashMap<u64, StreamKey>,
     /// The LeaseTimeToLive calls that the leader has not answered yet, by request ID.
@@ -168,44 +168,32 @@ impl Core {
 
     pub(crate) fn lease_leases(
         &mut self,
-        credentials: &Credentials,
+        connections: &mut Connections,
         caller: Caller,
         message: Bytes,
     ) -> UnaryResult {
         let _: LeaseLeasesRequest = attempt!(decode(message));
-        let mut task = LeaseListTask::new(caller);
-        // Run the first slice at once, which completes a short list. Do not overtake calls that already wait.
-        if self.lease.lists.is_empty()
-            && let Some(result) = self.step_lease_list(credentials, &mut task).transpose()
-        {
-            return UnaryResult::Now(result);
+        if let Some(connection) = self.identified(connections, caller) {
+            self.lease.lists.push(connection, caller);
         }
-        self.lease.lists.push_back(task);
         UnaryResult::Later
     }
 
-    /// Advances the oldest LeaseLeases call by one step, which handles a limited number of leases.
+    /// Advances the current LeaseLeases call by one step, or begins the next one.
     pub(crate) fn step_lease_lists(&mut self, connections: &mut Connections) {
-        let Some(mut task) = self.lease.lists.pop_front() else { return };
-        let caller = task.caller;
-        let is_there = connections
-            .get(caller.connection)
-            .is_some_and(|connection| connection.calls.contains_key(&caller.stream));
-        if !is_there {
-            return;
-        }
-        let credentials = &self.credentials(connections, caller);
-        let step = self.step_lease_list(credentials, &mut task);
-        match step.transpose() {
-            Some(result) => self.reply(connections, caller, result),
-            // Back to the front: only one call at a time holds a partial list in memory.
-            None => self.lease.lists.push_front(task),
+        let lease = &mut self.lease;
+        let task = lease.current_list.take().or_else(|| lease.lists.pop().map(LeaseListTask::new));
+        let Some(mut task) = task.filter(|it| it.caller.waits(connections)) else { return };
+        let credentials = &self.credentials(connections, task.caller);
+        match self.step_lease_list(credentials, &mut task).transpose() {
+            Some(result) => self.reply(connections, task.caller, result),
+            None => self.lease.current_list = Some(task),
         }
     }
 
-    /// Restarts all LeaseLeases calls after a snapshot has replaced the leases.
+    /// Restarts the current LeaseLeases call after a snapshot has replaced the leases.
     pub(crate) fn restart_lease_lists(&mut self) {
-        for task in &mut self.lease.lists {
+        if let Some(task) = &mut self.lease.current_list {
             *task = LeaseListTask::new(task.caller);
         }
     }
@@ -217,6 +205,8 @@ impl Core {
         credentials: &Credentials,
         task: &mut LeaseListTask,
     ) -> Result<Option<Message>, RpcError> {
+        let leases = LEASES_PER_SLICE.min(self.node.applier.lessor.len());
+        self.scheduler.charge((leases * limits::STEP_COST) as u64);
         if !task.list.is_complete() {
             let found = task.list.collect(&self.node.applier.lessor, LEASES_PER_SLICE);
             let found: Vec<i64> = found.into_iter().map(|LeaseId(id)| id).collect();

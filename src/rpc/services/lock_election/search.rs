@@ -2,34 +2,25 @@
 //!
 //! A name may have millions of keys with large values. Most names have only a few, and are searched at once.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound::{Excluded, Unbounded};
-
 use bytes::Bytes;
 
 use super::with_lock_call;
 use crate::mvcc::{Chunk, MvccError, RangeStream, Revisions};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
-use crate::rpc::Core;
 use crate::rpc::error::RpcError;
-use crate::rpc::transport::connection::{Caller, ConnId, Connections};
+use crate::rpc::scheduler::Class;
+use crate::rpc::scheduler::tasks::TaskQueue;
+use crate::rpc::transport::connection::{Caller, Connections};
+use crate::rpc::{Core, limits};
 use crate::store::ReadView;
 
-/// Maximum number of keys that a lock or election call scans immediately when it searches for the leader, or for the
-/// waiter just ahead of it. A search that needs more keys is queued, and runs over several event-loop iterations.
-const AT_ONCE_KEYS: u64 = 1_000;
-/// Maximum number of keys that lock and election calls scan in one event-loop iteration, when they search for the
-/// leader or for the waiter just ahead. The limit applies separately to newly started searches and to queued ones.
-/// Chosen so that scanning this many takes one to two milliseconds.
-const ITERATION_KEYS: u64 = 5_000;
+/// A search that needs more batches of keys than this is queued.
+const AT_ONCE_STEPS: usize = 3;
 
 /// The size in bytes of each batch of keys that is read when scanning the keys of a lock or election. A batch holds a
 /// few hundred keys.
 const STEP_BYTES: usize = 32 << 10;
-/// The minimum cost, in keys, of reading one batch of a lock's or election's keys. Even a smaller batch counts as this
-/// many keys towards the limit on keys scanned per event-loop iteration.
-const STEP_KEYS_MIN: u64 = 10;
 
 /// The key that a search looks for among all keys of one lock or election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,38 +47,8 @@ pub struct Search {
 /// the store alive.
 #[derive(Default)]
 pub struct Searches {
-    /// The number of lock and election keys that may still be scanned in this event-loop iteration by searches that
-    /// have just started. Queued searches have their own limit.
-    keys_left: u64,
-    waiting: Waiting,
+    pub waiting: TaskQueue<Caller>,
     current: Option<(Caller, Search)>,
-}
-
-/// The queued calls. Their connections take turns.
-#[derive(Default)]
-struct Waiting {
-    calls: BTreeMap<ConnId, VecDeque<Caller>>,
-    last: Option<ConnId>,
-}
-
-impl Waiting {
-    fn is_empty(&self) -> bool {
-        self.calls.is_empty()
-    }
-
-    fn push(&mut self, caller: Caller) {
-        self.calls.entry(caller.connection).or_default().push_back(caller);
-    }
-
-    fn pop(&mut self) -> Option<Caller> {
-        let after = self.last.map_or(Unbounded, Excluded);
-        let id = *self.calls.range((after, Unbounded)).chain(&self.calls).next()?.0;
-        self.last = Some(id);
-        let mut calls = self.calls.remove(&id)?;
-        let caller = calls.pop_front();
-        self.calls.extend((!calls.is_empty()).then_some((id, calls)));
-        caller
-    }
 }
 
 impl Searches {
@@ -100,10 +61,9 @@ impl Searches {
         let is_late = |caller: &Caller| caller.deadline_ms <= now_ms;
         let current = self.current.take_if(|(caller, _)| is_late(caller));
         let mut late: Vec<Caller> = current.into_iter().map(|(caller, _)| caller).collect();
-        self.waiting.calls.retain(|_, calls| {
-            late.extend(calls.iter().copied().filter(is_late));
-            calls.retain(|caller| !is_late(caller));
-            !calls.is_empty()
+        self.waiting.retain(|caller| {
+            late.extend(is_late(caller).then_some(*caller));
+            !is_late(caller)
         });
         late
     }
@@ -119,16 +79,15 @@ impl Search {
         self.found.as_ref().map(|(_, key)| key)
     }
 
-    /// Scans the next batch of keys, and subtracts their number from `budget`, the number of keys that may still be
-    /// scanned. Returns true when the scan is complete.
-    fn step(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
+    /// Scans the next batch of keys. Returns true when the scan is complete.
+    fn step(&mut self, core: &Core) -> Result<bool, MvccError> {
         let applier = &core.node.applier;
         let view = applier.store.view_at(&self.read_view);
         let reader = applier.mvcc.reader_at(view, self.revisions);
         let mut kvs = Vec::new();
         let chunk = self.stream.next_chunk(&reader, &mut kvs)?;
         let page: RangeResponse = decode(kvs)?;
-        *budget = budget.saturating_sub((page.kvs.len() as u64).max(STEP_KEYS_MIN));
+        view.charge((page.kvs.len() * limits::STEP_COST) as u64);
         // Keys are sorted by lease ID and not by age, so the scan cannot stop at the first match.
         for kv in page.kvs {
             let made = kv.create_revision;
@@ -142,17 +101,6 @@ impl Search {
             }
         }
         Ok(matches!(chunk, Chunk::Last { .. }))
-    }
-
-    /// Scans keys until the search is complete, or `budget` (a number of keys) is used up. Returns true if the search
-    /// is complete.
-    fn steps(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
-        while *budget > 0 {
-            if self.step(core, budget)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 }
 
@@ -169,20 +117,43 @@ impl Core {
         if let Err(error) = permitted {
             return self.fail_lock_call(connections, caller, error);
         }
-        let mut search = self.search(wanted, &prefix);
-        let before = self.locks.searches.keys_left.min(AT_ONCE_KEYS);
-        let mut budget = before;
-        let done = search.steps(self, &mut budget);
-        self.locks.searches.keys_left -= before - budget;
+        if self.has_room(Class::Scan) {
+            let (mut search, mut done) = (self.search(wanted, &prefix), Ok(false));
+            self.measure(|core| {
+                let mut steps = (0..AT_ONCE_STEPS).map(|_| search.step(core));
+                done = steps.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false));
+            });
+            if self.end_search(connections, caller, search, done).is_none() {
+                return;
+            }
+        }
+        // The partial search is dropped, so that a waiting call pins no read view.
+        self.queue_search(connections, self.caller_for_step(caller));
+    }
+
+    fn queue_search(&mut self, connections: &mut Connections, caller: Caller) {
+        if let Some(connection) = self.identified(connections, caller) {
+            self.locks.searches.waiting.push(connection, caller);
+        }
+    }
+
+    /// Continues the call if its search is `done`. Otherwise returns the search.
+    fn end_search(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        search: Search,
+        done: Result<bool, MvccError>,
+    ) -> Option<Search> {
         match done {
+            Ok(false) => return Some(search),
             Ok(true) => self.lock_search_done(connections, caller, search),
-            // Drop the partial search, so that a waiting call pins no read view. It starts again from the queue.
-            Ok(false) => self.locks.searches.waiting.push(self.caller_for_step(caller)),
             Err(error) => {
                 let error = self.read_error(error);
                 self.fail_lock_call(connections, caller, error);
             }
         }
+        None
     }
 
     fn search(&mut self, wanted: Wanted, prefix: &Bytes) -> Search {
@@ -197,51 +168,27 @@ impl Core {
         }
     }
 
-    /// Resets the number of lock and election keys that new searches may scan. Call this at the start of each
-    /// event-loop iteration.
-    pub(crate) fn reset_search_budget(&mut self) {
-        self.locks.searches.keys_left = ITERATION_KEYS;
-    }
-
-    /// Advances the queued searches through lock and election keys, up to the limit on keys scanned per event-loop
-    /// iteration.
-    pub(crate) fn feed_searches(&mut self, connections: &mut Connections) {
-        let mut budget = ITERATION_KEYS;
-        while budget > 0 {
-            let current = self.locks.searches.current.take().or_else(|| {
-                let caller = self.locks.searches.waiting.pop()?;
-                let begin = |call: &mut super::LockCall| (call.wanted(), call.prefix.clone());
-                let begun = with_lock_call(connections, caller, begin);
-                // Charge for calls that have ended too, so that the loop stays bounded.
-                budget = budget.saturating_sub(1);
-                begun.map(|(wanted, prefix)| (caller, self.search(wanted, &prefix)))
-            });
-            let Some((caller, mut search)) = current else {
-                if self.locks.searches.waiting.is_empty() {
-                    return;
-                }
-                continue;
-            };
-            // Dropping the search of an ended call releases its read view.
-            if with_lock_call(connections, caller, |_| ()).is_none() {
-                continue;
-            }
-            match search.steps(self, &mut budget) {
-                Ok(true) => self.lock_search_done(connections, caller, search),
-                Ok(false) => self.locks.searches.current = Some((caller, search)),
-                Err(error) => {
-                    let error = self.read_error(error);
-                    self.fail_lock_call(connections, caller, error);
-                }
-            }
-        }
+    /// Advances the current search by one batch of keys, or begins the next one.
+    pub(crate) fn step_search(&mut self, connections: &mut Connections) {
+        let (caller, search) = match self.locks.searches.current.take() {
+            Some((caller, search)) => (Some(caller), Some(search)),
+            None => (self.locks.searches.waiting.pop(), None),
+        };
+        let Some(caller) = caller else { return };
+        // Dropping the search of an ended call releases its read view.
+        let call = with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
+        let Some((wanted, prefix)) = call else { return };
+        let mut search = search.unwrap_or_else(|| self.search(wanted, &prefix));
+        let done = search.step(self);
+        let rest = self.end_search(connections, caller, search, done);
+        self.locks.searches.current = rest.map(|search| (caller, search));
     }
 
     /// Restarts the running search through lock or election keys after a Raft snapshot was installed, because the
     /// version of the store that it was reading is gone.
-    pub(crate) fn restart_search(&mut self) {
+    pub(crate) fn restart_search(&mut self, connections: &mut Connections) {
         if let Some((caller, _)) = self.locks.searches.current.take() {
-            self.locks.searches.waiting.push(caller);
+            self.queue_search(connections, caller);
         }
     }
 

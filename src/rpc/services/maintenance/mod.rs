@@ -19,14 +19,15 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::membershippb::DowngradeInfoSetRequest;
 use crate::raft::NodeId;
-use crate::rpc::Core;
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::metrics::Timing;
 use crate::rpc::reads::Read;
+use crate::rpc::scheduler::tasks::TaskQueue;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
+use crate::rpc::{Core, limits};
 use crate::version;
 
 const NOT_DEFRAGMENTED: RpcError =
@@ -35,7 +36,8 @@ const NOT_DEFRAGMENTED: RpcError =
 /// Maximum number of revisions that a Hash or HashKV call reads in one step. Chosen so that a step takes far less than
 /// a millisecond.
 const HASH_SLICE: usize = 512;
-/// Maximum number of concurrent Hash and HashKV calls. Each reads all stored revisions.
+/// Maximum number of concurrent Hash and HashKV calls. Each reads all stored revisions. A connection with no other call
+/// is refused only at twice this number.
 const HASHES_MAX: usize = 16;
 
 /// A version as (major, minor).
@@ -99,7 +101,7 @@ pub(crate) struct Service {
     pub defragments: Vec<(Caller, u64)>,
     /// MoveLeader calls that wait for their target to become leader.
     pub transfers: Vec<(Caller, NodeId)>,
-    pub hashes: VecDeque<HashTask>,
+    pub hashes: TaskQueue<HashTask>,
     pub hash_pages: PageWait,
     pub backups: VecDeque<StreamKey>,
 }
@@ -291,36 +293,60 @@ impl Core {
         Ok(Message::new(&self.current_header(), &prost::Message::encode_to_vec(&response)))
     }
 
-    pub(crate) fn hash(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
+    pub(crate) fn hash(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+    ) -> UnaryResult {
         let _: HashRequest = attempt!(decode(message));
-        self.start_hash(caller, HashKind::Bucket(HashBucket::begin(0)))
+        self.start_hash(connections, caller, HashKind::Bucket(HashBucket::begin(0)))
     }
 
-    pub(crate) fn hash_kv(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
+    pub(crate) fn hash_kv(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+    ) -> UnaryResult {
         let request: HashKvRequest = attempt!(decode(message));
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let hash = HashKv::begin(&reader, request.revision);
         let hash = attempt!(hash.map_err(|error| self.read_error(error)));
-        self.start_hash(caller, HashKind::Kv(hash))
+        self.start_hash(connections, caller, HashKind::Kv(hash))
     }
 
-    fn start_hash(&mut self, caller: Caller, work: HashKind) -> UnaryResult {
-        if self.maintenance.hashes.len() >= HASHES_MAX {
+    fn start_hash(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        work: HashKind,
+    ) -> UnaryResult {
+        if self.maintenance.hashes.len() >= HASHES_MAX * (1 + usize::from(caller.open_calls == 1)) {
             return error::TOO_MANY_REQUESTS.into();
         }
         let revision = self.node.applier.mvcc.current_revision();
-        self.maintenance.hashes.push_back(HashTask { caller, revision, work });
+        self.queue_hash(connections, HashTask { caller, revision, work });
         UnaryResult::Later
+    }
+
+    /// Drops the task if its call has ended.
+    fn queue_hash(&mut self, connections: &mut Connections, task: HashTask) {
+        if task.caller.waits(connections)
+            && let Some(connection) = self.identified(connections, task.caller)
+        {
+            self.maintenance.hashes.push(connection, task);
+        }
     }
 
     fn seconds_since(&self, caller: &Caller) -> f64 {
         self.now_ms.saturating_sub(caller.since_ms) as f64 / 1e3
     }
 
-    /// Advances the Hash or HashKV call that has waited longest by one step, which reads a limited number of revisions.
+    /// Advances the next Hash or HashKV call by one step, which reads a limited number of revisions.
     pub(crate) fn step_hashes(&mut self, connections: &mut Connections) {
-        let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
+        let Some(mut task) = self.maintenance.hashes.pop() else { return };
         let from = match &task.work {
             HashKind::Kv(hash) => hash.position(),
             HashKind::Bucket(hash) => hash.position(),
@@ -334,8 +360,9 @@ impl Core {
             .history(from);
         });
         if lacks_pages {
-            return self.maintenance.hashes.push_front(task);
+            return self.queue_hash(connections, task);
         }
+        self.scheduler.charge((HASH_SLICE * limits::STEP_COST) as u64);
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let step = match &mut task.work {
@@ -356,10 +383,7 @@ impl Core {
             }),
         };
         let result = match step {
-            Ok(None) => {
-                // To the back, so that concurrent hashes take turns.
-                return self.maintenance.hashes.push_back(task);
-            }
+            Ok(None) => return self.queue_hash(connections, task),
             Ok(Some(body)) => {
                 let timing = match task.work {
                     HashKind::Kv(_) => Timing::HashRev,
