@@ -4,10 +4,14 @@
 use super::limits::PAGE_SIZE;
 use super::node::{
     AT_COUNT, AT_DEAD, AT_HEAP, AT_NODE_PREFIX, AT_NODE_ZERO, AT_PREFIX, Child, INNER_HEADER,
-    LEAF_HEADER, Node, PAYLOAD, Parts, SLOT_BYTES, Slot, common_prefix, head_of, prefix_bytes,
+    LEAF_HEADER, Node, PAYLOAD, Parts, SLOT_BYTES, Slot, common_prefix, head_of, prefetch_bytes,
+    prefix_bytes,
 };
 use super::page::{KIND_INNER, KIND_LEAF, Page, read_u64, write_u16, write_u32, write_u64};
 use std::ops::Range;
+
+/// An append prefetches at most this much room for the next one.
+const APPEND_AHEAD_BYTES: usize = 1 << 10;
 
 /// An entry to be inserted into a node.
 #[derive(Clone, Copy)]
@@ -153,6 +157,9 @@ impl NodeMut<'_> {
                 slots + index * SLOT_BYTES..slots + count * SLOT_BYTES,
                 slots + (index + 1) * SLOT_BYTES,
             );
+        } else {
+            // An append is usually followed by another of a similar size, and a new page is not in the CPU cache.
+            prefetch_bytes(self.0, at.saturating_sub(bytes.min(APPEND_AHEAD_BYTES) + 64)..at);
         }
         self.set(AT_COUNT, count + 1);
         self.set(AT_HEAP, at);

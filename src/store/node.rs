@@ -318,7 +318,10 @@ impl<'a> Node<'a> {
     fn lower_bound(self, key: &[u8], from: usize, head: usize) -> (usize, bool) {
         let count = self.count();
         let prefix = self.prefix();
-        self.prefetch_slots(count);
+        // The few nodes above stay in the CPU cache.
+        if self.0.level() <= 1 {
+            self.prefetch_slots(count);
+        }
         let (start, suffix) = key.split_at(prefix.len().min(key.len()));
         // A key without the node's prefix sorts before or after all of its entries.
         match compare(start, prefix) {

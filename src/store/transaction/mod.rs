@@ -22,9 +22,12 @@ use super::edit::{NodeMut, kind_of};
 use super::frames::FrameId;
 use super::free::Freed;
 use super::meta::Root;
-use super::node::{Child, Node};
+use super::node::{Child, Node, prefetch_bytes};
 use super::page::{Corruption, Header, PageId, Tree};
 use smallvec::SmallVec;
+
+/// The header of a leaf, and about 90 slots.
+const LEAF_AHEAD_BYTES: usize = 768;
 
 /// A path of writable nodes from the root to a leaf.
 struct Path {
@@ -99,10 +102,14 @@ impl Store {
     #[inline]
     fn writable(&mut self, page: PageId, stamp: u32, level: u8) -> Result<FrameId, Corruption> {
         // A page that is only in the map always needs a copy, because the map is read-only.
-        if let Some(frame) = self.pages.frame_of(page)
-            && self.pages.frame(frame).allocated > self.space.writable_above()
-        {
-            return Ok(frame);
+        if let Some(frame) = self.pages.frame_of(page) {
+            if level == 0 {
+                // Otherwise the slots would be loaded only after the header, which has their number.
+                prefetch_bytes(self.pages.dirty(frame), 0..LEAF_AHEAD_BYTES);
+            }
+            if self.pages.frame(frame).allocated > self.space.writable_above() {
+                return Ok(frame);
+            }
         }
         self.copy(page, stamp, level)
     }
