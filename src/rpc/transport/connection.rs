@@ -493,7 +493,12 @@ impl Connection {
 
     /// Marks a unary call as waiting for its response.
     pub fn wait(&mut self, stream: StreamId) {
-        self.put(stream, Call::Waiting);
+        // This is `put` for the usual case, without moving the large call.
+        let Some(call) = self.calls.get_mut(&stream) else { return };
+        let Call::Open(open) = call else { return self.put(stream, Call::Waiting) };
+        self.buffered_bytes -= open.decoder.counted();
+        *call = Call::Waiting;
+        self.waiting.set(self.waiting.bytes() + limits::CALL_BYTES);
     }
 
     /// Removes the call of a stream with all its bookkeeping, and returns it.
