@@ -60,6 +60,11 @@ pub fn slice_all_writes(node: &mut Node, cost: u64, spill_bytes: u64) {
     node.set_spill_bytes(spill_bytes);
 }
 
+/// Makes a follower drop appends while this many bytes wait to be written or applied.
+pub fn limit_backlog(node: &mut Node, bytes: u64) {
+    node.limit_backlog(bytes);
+}
+
 /// The estimated nanoseconds of work on the member's store, and on responses from it.
 pub fn cost(node: &Node) -> u64 {
     node.applier.store.cost()

@@ -11,21 +11,32 @@ use crate::raft::NodeId;
 const CHOKE_NOTICE: PeerMessage =
     PeerMessage::Refused { id: 0, attempt: 0, refusal: Refusal::Later };
 
-#[derive(Default)]
-pub(super) struct ChokeNotices {
-    next_ms: u64,
+pub(super) struct FlowControl {
+    next_notice_ms: u64,
     /// The leader counts as choked until this time.
-    until_ms: u64,
+    choked_until_ms: u64,
+    /// Only the simulator uses a value other than [`FOLLOWER_BACKLOG_BYTES_MAX`].
+    backlog_bytes_max: u64,
+}
+
+impl Default for FlowControl {
+    fn default() -> FlowControl {
+        FlowControl {
+            next_notice_ms: 0,
+            choked_until_ms: 0,
+            backlog_bytes_max: FOLLOWER_BACKLOG_BYTES_MAX,
+        }
+    }
 }
 
 impl Node {
     /// Makes the followers throttle their clients while this leader throttles its own. Otherwise their writes would take it
     /// to the limit at which all writes stall.
     pub(in crate::node) fn announce_choke(&mut self) {
-        if self.now_ms < self.cluster.choke.next_ms || !self.is_store_choked() {
+        if self.now_ms < self.cluster.flow.next_notice_ms || !self.is_store_choked() {
             return;
         }
-        self.cluster.choke.next_ms = self.now_ms + CHOKE_NOTICE_INTERVAL_MS;
+        self.cluster.flow.next_notice_ms = self.now_ms + CHOKE_NOTICE_INTERVAL_MS;
         for id in self.applier.cluster.voters().map(|it| NodeId(it.id)) {
             if id != self.raft.id() && !self.is_etcd(id) {
                 self.messages.push((id, CHOKE_NOTICE));
@@ -34,12 +45,12 @@ impl Node {
     }
 
     pub(super) fn handle_choke_notice(&mut self) {
-        self.cluster.choke.until_ms = self.now_ms + CHOKE_NOTICE_MS;
+        self.cluster.flow.choked_until_ms = self.now_ms + CHOKE_NOTICE_MS;
     }
 
     /// Whether the server should throttle writes, because this member or its leader cannot keep up with them.
     pub fn is_choked(&self) -> bool {
-        self.now_ms < self.cluster.choke.until_ms || self.is_store_choked()
+        self.now_ms < self.cluster.flow.choked_until_ms || self.is_store_choked()
     }
 
     /// Whether the committed entries wait, because applying them would change too many pages.
@@ -51,9 +62,14 @@ impl Node {
             && !self.leads_backup()
     }
 
+    #[cfg(feature = "internals")]
+    pub(crate) fn limit_backlog(&mut self, bytes: u64) {
+        self.cluster.flow.backlog_bytes_max = bytes;
+    }
+
     /// Whether this follower drops the leader's appends, as if they were lost. Both backlogs shrink without new entries.
     pub(in crate::node) fn is_full(&self) -> bool {
-        let bytes_max = self.memory_budget().share(FOLLOWER_BACKLOG_BYTES_MAX) as usize;
+        let bytes_max = self.memory_budget().share(self.cluster.flow.backlog_bytes_max) as usize;
         self.log.writer.pending_bytes() > bytes_max
             || (self.requests.backlog.bytes() > bytes_max && !self.is_store_final())
     }

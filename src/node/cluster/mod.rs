@@ -20,7 +20,7 @@ use crate::raft::{LogIndex, NodeId};
 use autopilot::Autopilot;
 use etcd_interop::EtcdInterop;
 use failover::Failover;
-use flow_control::ChokeNotices;
+use flow_control::FlowControl;
 use leadership::Leadership;
 use peers::{AppendCounts, ContactPeriod};
 
@@ -43,7 +43,7 @@ pub(super) struct ClusterState {
     /// Members with an open peer connection, and the time at which it was established.
     linked: Vec<(NodeId, u64)>,
     pub appends: AppendCounts,
-    choke: ChokeNotices,
+    flow: FlowControl,
     pub interop: EtcdInterop,
     autopilot: Autopilot,
     /// Index of the last member removal that was applied since startup.
@@ -77,7 +77,7 @@ impl ClusterState {
             older: BTreeSet::new(),
             linked: Vec::new(),
             appends: AppendCounts::default(),
-            choke: ChokeNotices::default(),
+            flow: FlowControl::default(),
             interop: EtcdInterop::default(),
             autopilot: Autopilot::default(),
             last_removal: LogIndex(0),
