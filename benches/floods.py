@@ -46,15 +46,20 @@ def metric(endpoint: str, name: str) -> float:
 
 
 def limit_memory(stack: ExitStack, mib: int) -> list[str]:
-    """Makes a cgroup below this process's own, and returns a command that runs another in it."""
+    """Returns a command that runs another in a new cgroup below this process's own."""
     lines = Path("/proc/self/cgroup").read_text().splitlines()
     own = dict(line.split(":", 2)[1:] for line in lines)
     kind, limit = ("memory", "memory.limit_in_bytes") if "memory" in own else ("", "memory.max")
-    group = Path(f"/sys/fs/cgroup/{kind}{own[kind]}/ringd-floods-{os.getpid()}")
-    group.mkdir()
-    stack.callback(group.rmdir)
-    (group / limit).write_text(str(mib << 20))
-    return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")]
+    parent, name = Path(f"/sys/fs/cgroup/{kind}{own[kind]}"), f"ringd-floods-{os.getpid()}"
+
+    def remove_groups() -> None:
+        for group in parent.glob(f"{name}-*"):
+            group.rmdir()
+
+    stack.callback(remove_groups)
+    script = f'mkdir "$0-$$" && echo {mib << 20} > "$0-$$/{limit}"'
+    script += ' && echo $$ > "$0-$$/cgroup.procs" && exec "$@"'
+    return ["sh", "-c", script, str(parent / name)]
 
 
 class Bystander(threading.Thread):
@@ -136,7 +141,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=10)
     parser.add_argument("--only", nargs="+", choices=list(FLOODS), default=list(FLOODS))
     parser.add_argument("--together", action="store_true", help="run all floods at once")
-    parser.add_argument("--memory-mib", type=int, help="limit all members together; needs root")
+    parser.add_argument("--memory-mib", type=int, help="limit each member; needs root")
     options = parser.parse_args()
     sets = [options.only] if options.together else [[name] for name in options.only]
     results = [run(binary, floods, options) for floods in sets for binary in options.binaries]
