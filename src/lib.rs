@@ -10,6 +10,7 @@ pub mod bbolt;
 pub mod bench;
 pub mod client;
 pub mod config;
+mod cpu_cache;
 pub mod ctl;
 pub mod etcd;
 pub mod gateway;

@@ -141,16 +141,7 @@ pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
 /// Prefetches a byte range of a page into the CPU cache.
 #[inline]
 pub fn prefetch_bytes(page: &Page, bytes: Range<usize>) {
-    #[cfg(target_arch = "x86_64")]
-    {
-        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        for line in bytes.step_by(64) {
-            // SAFETY: a prefetch reads nothing that the program sees, whatever the address.
-            unsafe { _mm_prefetch::<_MM_HINT_T0>(page.0.as_ptr().wrapping_add(line).cast()) };
-        }
-    }
-    #[cfg(not(target_arch = "x86_64"))]
-    let _ = (page, bytes);
+    crate::cpu_cache::prefetch(page.0.get(bytes).unwrap_or_default());
 }
 
 /// A key in two parts, as a tree node stores it: the prefix common to all keys of the node, then the rest of the key.

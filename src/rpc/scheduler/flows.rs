@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use super::Resource;
 use super::job::{Class, Job};
+use crate::cpu_cache::prefetch;
 use crate::h2::StreamId;
 use crate::rpc::limits;
 use crate::rpc::transport::backpressure::share::{Share, Total};
@@ -62,7 +63,7 @@ impl Flows {
     }
 
     /// Returns false if the jobs would take too much memory.
-    pub fn push(&mut self, class: Class, job: Job) -> bool {
+    pub fn push(&mut self, class: Class, job: Box<Job>) -> bool {
         if !self.is_empty() && self.memory.bytes() + job.bytes > limits::CONNECTION_INPUT_MAX_BYTES
         {
             return false;
@@ -71,12 +72,14 @@ impl Flows {
         if class == Class::LargeWrite {
             self.large_messages.set(self.large_messages.bytes() + job.message_bytes());
         }
-        self.get_mut(class).jobs.insert(job.caller.stream, Box::new(job));
+        self.get_mut(class).jobs.insert(job.caller.stream, job);
         true
     }
 
     pub fn pop(&mut self, class: Class) -> Option<Box<Job>> {
         let (_, job) = self.get_mut(class).jobs.pop_first()?;
+        // A job may have waited long enough to leave the CPU cache.
+        self.get(class).first().into_iter().for_each(prefetch);
         self.uncount(class, &job);
         Some(job)
     }

@@ -15,6 +15,8 @@ use crate::rpc::transport::connection::Caller;
 
 /// A transaction with more compares and operations than this is not cheap.
 const CHEAP_OPERATIONS_MAX: usize = 8;
+/// About the calls that arrive before one turn.
+const SPARE_JOBS_MAX: usize = 4_096;
 
 /// The calls of one class and one connection start in their order. Those of other classes may pass them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -146,6 +148,26 @@ impl Job {
             work => (0, work),
         };
         Job { caller, work, bytes: bytes + size_of::<Job>() }
+    }
+}
+
+/// The memory of jobs that have run. A flood reuses it, because the allocator is slow for blocks of this size.
+#[derive(Default)]
+pub struct SpareJobs(#[expect(clippy::vec_box, reason = "the boxes are reused")] Vec<Box<Job>>);
+
+impl SpareJobs {
+    pub fn boxed(&mut self, job: Job) -> Box<Job> {
+        let Some(mut spare) = self.0.pop() else { return Box::new(job) };
+        *spare = job;
+        spare
+    }
+
+    pub fn unbox(&mut self, mut job: Box<Job>) -> (Caller, Work) {
+        let parts = (job.caller, std::mem::replace(&mut job.work, Work::Call(Bytes::new(), None)));
+        if self.0.len() < SPARE_JOBS_MAX {
+            self.0.push(job);
+        }
+        parts
     }
 }
 

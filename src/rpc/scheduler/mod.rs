@@ -26,7 +26,7 @@ use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
 use fair_queue::{FairQueue, User};
 pub use job::Class;
-use job::{Job, Work};
+use job::{Job, SpareJobs, Work};
 use streams::Streams;
 use tasks::Task;
 use write_window::WriteWindow;
@@ -66,6 +66,7 @@ pub(crate) struct Scheduler {
     writes: FairQueue<FlowId>,
     /// The flows whose first job cannot start, although other jobs could.
     blocked: Vec<(User, ConnId, Class)>,
+    spare: SpareJobs,
     pub streams: Streams,
     /// The number of flows of large writes in these lists.
     large_flows: usize,
@@ -265,7 +266,8 @@ impl Core {
         let Some(connection) = connection.filter(|it| it.calls.contains_key(&caller.stream)) else {
             return;
         };
-        if !connection.flows.push(class, Job::new(class, caller, work)) {
+        if !connection.flows.push(class, self.scheduler.spare.boxed(Job::new(class, caller, work)))
+        {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         if connection.flows.get(class).waits_for.is_none() {
@@ -374,18 +376,24 @@ impl Core {
                 return (cost, weighted, Some(Resource::Log));
             }
             let Some(job) = connection.flows.pop(class) else { break };
-            let open_calls = job.caller.open_calls;
-            let job_cost = self.run_job(connections, class, *job);
+            let (caller, work) = self.scheduler.spare.unbox(job);
+            let job_cost = self.run_job(connections, class, caller, work);
             cost += job_cost;
-            weighted += class.weighted(job_cost, open_calls);
+            weighted += class.weighted(job_cost, caller.open_calls);
         }
         (cost, weighted, None)
     }
 
-    fn run_job(&mut self, connections: &mut Connections, class: Class, job: Job) -> u64 {
-        let (mut caller, message, decoded) = match job.work {
+    fn run_job(
+        &mut self,
+        connections: &mut Connections,
+        class: Class,
+        mut caller: Caller,
+        work: Work,
+    ) -> u64 {
+        let (message, decoded) = match work {
             Work::Read(read) => return self.measure(|core| core.serve_read(connections, read)),
-            Work::Call(message, decoded) => (job.caller, message, decoded),
+            Work::Call(message, decoded) => (message, decoded),
         };
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         if let Some(request) = connection.large.remove(caller.stream) {
@@ -405,7 +413,7 @@ impl Core {
     pub(crate) fn expire_waiting(&mut self, connections: &mut Connections) {
         let scheduler = &mut self.scheduler;
         if scheduler.is_idle() && scheduler.streams.is_empty() {
-            (scheduler.reads, scheduler.writes) = Default::default();
+            (scheduler.reads, scheduler.writes, scheduler.spare) = Default::default();
             return;
         }
         scheduler.reads.forget_idle();
