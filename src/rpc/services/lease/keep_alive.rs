@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use prost::encoding::int64;
+use smallvec::SmallVec;
 
 use crate::grpc::{self, Code};
 use crate::h2::StreamId;
@@ -85,7 +86,14 @@ impl Core {
         };
         let mut result = Ok(());
         self.measure(|core| result = core.renew(connection, stream, message));
-        result.map(|()| SliceStatus::More)
+        result?;
+        // Most renewals arrive alone, and need no second pass.
+        let is_last = |call: &Call| matches!(call, Call::KeepAlive(call) if !call.is_held && call.decoder.is_between_messages());
+        if connection.calls.get(&stream).is_some_and(is_last) {
+            connection.release(stream);
+            return Ok(SliceStatus::Finished);
+        }
+        Ok(SliceStatus::More)
     }
 
     fn renew(
@@ -134,17 +142,20 @@ impl Core {
             self.metrics.count(Count::LeaseRenewed, 1);
         }
         let result = answer.map(|ttl_s| renewal.ttl_s = Some(ttl_s));
-        let mut messages = Vec::new();
+        let mut messages = SmallVec::<[Message; 1]>::new();
         // Stop at the first renewal without a result, to keep the order of the requests.
         while let Some(Renewal { lease, header, ttl_s: Some(ttl_s), .. }) = call.queue.front() {
             messages.push(renewed(header, *lease, *ttl_s));
             call.queue.pop_front();
         }
+        let may_end = result.is_err() || call.ended;
         self.metrics.sent(Method::LeaseKeepAlive, messages.len() as u64);
         for message in messages {
             connection.send_message(stream, message);
         }
-        self.conclude_keep_alive(connections, key, result);
+        if may_end {
+            self.conclude_keep_alive(connections, key, result);
+        }
     }
 
     /// Ends a keep-alive stream if `result` is an error, or if the client has half-closed it and all renewals are
