@@ -5,13 +5,13 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::collections::hash_map::IntoValues;
+use std::collections::btree_map::IntoValues;
 use std::hash::BuildHasher;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::encoding::{bool, encoded_len_varint, int64, string};
-use rustc_hash::{FxBuildHasher, FxHashMap};
+use rustc_hash::FxBuildHasher;
 
 use super::lock_election::{self, LockEvents};
 use crate::apply::Applier;
@@ -48,7 +48,7 @@ const WATCHER_CHECK_COST: u64 = 20;
 const CANCEL_COST: u64 = 300;
 /// More than a turn can create, so that the watchers of ended streams do not pile up.
 const CANCELS_PER_TURN: u64 = 2 * limits::TURN_COST / limits::CALL_COST;
-/// The periodic progress notifications of a turn end with the stream that reaches this many watchers.
+/// The number of watchers that one turn visits for periodic progress notifications.
 const NOTIFIED_PER_TURN: usize = 5_000;
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -59,12 +59,14 @@ const TOO_MANY: &str = "etcdserver: too many requests";
 /// The state of one watch stream.
 pub struct WatchCall {
     pub decoder: grpc::Decoder,
-    watchers: FxHashMap<i64, Watching>,
+    watchers: BTreeMap<i64, Watching>,
     /// The memory of the watchers.
     pub bytes: usize,
     next_id: i64,
     /// The time at which the next progress notifications are due on this stream.
     due_ms: u64,
+    /// The watchers with lower IDs have had theirs in an earlier turn.
+    due_from: i64,
     /// The watch response that is being sent on this stream in several steps, because it is too large to build at once.
     pub long: Option<Box<LargeWatchResponse>>,
     /// The client and its rows in the statistics, once it has sent a request.
@@ -82,8 +84,18 @@ struct Watching {
 
 impl WatchCall {
     pub fn new(decoder: grpc::Decoder, due_ms: u64) -> WatchCall {
-        let (watchers, tag) = (FxHashMap::default(), Tag::NONE);
-        WatchCall { decoder, watchers, bytes: 0, next_id: 0, due_ms, long: None, client: None, tag }
+        let (watchers, tag) = (BTreeMap::new(), Tag::NONE);
+        WatchCall {
+            decoder,
+            watchers,
+            bytes: 0,
+            next_id: 0,
+            due_ms,
+            due_from: i64::MIN,
+            long: None,
+            client: None,
+            tag,
+        }
     }
 
     /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
@@ -407,18 +419,12 @@ impl Core {
             if call.due_ms != due_ms {
                 continue;
             }
-            let interval = self.options.progress_interval_ms;
-            // Add jitter, so that streams that were opened together do not stay in step.
-            let spread = FxBuildHasher.hash_one(key) % (interval / 10).max(1);
-            call.due_ms = now_ms + interval + spread;
-            self.watch.progress.insert((call.due_ms, key), ());
             // A message cannot be sent in the middle of a large response. The stream skips this interval.
-            if call.long.is_some() || is_unread {
-                continue;
-            }
-            watchers += 1 + call.watchers.len();
+            let is_skipped = call.long.is_some() || is_unread;
+            let mut due = call.watchers.range(call.due_from..).take_while(|_| !is_skipped);
             let mut quiet = Vec::new();
-            for (id, watching) in &call.watchers {
+            for (id, watching) in due.by_ref().take(NOTIFIED_PER_TURN - watchers) {
+                watchers += 1;
                 let Some(slot) = watching.slot.filter(|_| watching.progress_notify) else {
                     continue;
                 };
@@ -427,6 +433,14 @@ impl Core {
                     quiet.push(*id);
                 }
             }
+            watchers += 1;
+            let rest = due.next().map(|(id, _)| *id);
+            let interval = self.options.progress_interval_ms;
+            // Add jitter, so that streams that were opened together do not stay in step.
+            let spread = FxBuildHasher.hash_one(key) % (interval / 10).max(1);
+            call.due_ms = if rest.is_some() { now_ms + 1 } else { now_ms + interval + spread };
+            call.due_from = rest.unwrap_or(i64::MIN);
+            self.watch.progress.insert((call.due_ms, key), ());
             for watch_id in quiet {
                 let control = Control { watch_id, ..Control::default() };
                 connection.send_message(stream, control.message(&header));

@@ -256,16 +256,22 @@ fn watchers_of_an_ended_stream_are_cancelled_over_several_turns() {
 
 #[test]
 fn periodic_progress_notifications_are_spread_over_turns() {
-    let mut flood = Flood::new(1);
-    let create =
-        WatchCreateRequest { key: "a".into(), progress_notify: true, ..Default::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let streams = [(); 20].map(|()| flood.stream(0, WATCH));
-    streams.iter().for_each(|stream| flood.repeat(*stream, &create, 1_000));
-    flood.expect_turns_until(|it| it.watchers() == 20_000);
-    flood.fixture.now_ms += 600_000;
-    let is_notified = |it: &Flood| streams.iter().all(|at| it.responses(*at).len() == 2_000);
-    assert!(flood.expect_turns_until(is_notified) >= 4);
+    for (streams, watchers) in [(20, 1_000), (1, 20_000)] {
+        let mut flood = Flood::new(1);
+        let create =
+            WatchCreateRequest { key: "a".into(), progress_notify: true, ..Default::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let streams = Vec::from_iter((0..streams).map(|_| flood.stream(0, WATCH)));
+        for _ in 0..watchers / 1_000 {
+            streams.iter().for_each(|stream| flood.repeat(*stream, &create, 1_000));
+            flood.turn();
+        }
+        flood.expect_turns_until(|it| it.watchers() == 20_000);
+        flood.fixture.now_ms += 600_000;
+        let is_notified =
+            |it: &Flood| streams.iter().all(|at| it.responses(*at).len() == 2 * watchers);
+        assert!(flood.expect_turns_until(is_notified) >= 4);
+    }
 }
 
 fn compressed(request: &impl Message) -> Vec<u8> {
