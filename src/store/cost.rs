@@ -46,4 +46,9 @@ impl Store {
     pub(crate) fn charge(&self, cost: u64) {
         self.pages.charge(cost);
     }
+
+    /// Continues the count of the store that this one replaces.
+    pub(crate) fn take_cost(&self, former: &Store) {
+        self.pages.cost.set(former.cost());
+    }
 }

@@ -39,10 +39,6 @@ impl World {
 
     /// Checks the work of a turn. `before` is the [`World::cost`] at its beginning.
     pub fn charge_turn(&mut self, id: u64, before: u64) {
-        // A received store has counted its own import.
-        if self.process(id).is_state_replaced {
-            return;
-        }
         let cost = self.cost(id) - before;
         self.require_that(
             cost <= TURN_COST_MAX,

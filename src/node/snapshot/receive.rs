@@ -600,6 +600,7 @@ impl Node {
         self.integrity.outlines.renew();
         let former =
             std::mem::replace(&mut self.applier, applier.expect("the received store was opened"));
+        self.applier.store.take_cost(&former.store);
         // Simple tokens exist only in memory, so the snapshot does not contain them.
         self.applier.auth.take_tokens(former.auth);
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);
