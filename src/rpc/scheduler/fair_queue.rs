@@ -1,4 +1,4 @@
-//! Chooses who is served next: first among users, then among the flows of that user.
+//! Chooses who is served next: first among users, then among the [`Tier`]s of that user, and then among the flows in that tier.
 //!
 //! This is start-time fair queueing. Each user and flow has a virtual time, which rises by the cost of its work, and the
 //! lowest one goes next. The cost need not be known in advance. A user or flow that was idle begins shortly before
@@ -12,8 +12,20 @@ use rustc_hash::FxHashMap;
 /// Identifies the clients that have one share together.
 pub type User = u64;
 
-/// The highest credit that [`FairQueue::push`] takes.
-pub const CREDIT_MAX: u64 = 4_000_000;
+/// The work that a user, tier or flow which was idle may do before the busy ones.
+pub const CREDIT: u64 = 1_000_000;
+
+/// The tiers of a user have equal shares. So a modest connection keeps its rate beside hundreds of greedy ones, and no
+/// number of flows in one tier starves another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Tier {
+    /// Cheap calls of connections with few open calls.
+    Modest,
+    /// Other cheap calls.
+    Busy,
+    #[default]
+    Expensive,
+}
 
 #[derive(Default)]
 struct Account {
@@ -39,11 +51,11 @@ impl<K> Default for Shares<K> {
 }
 
 impl<K: Copy + Eq + Hash> Shares<K> {
-    fn push(&mut self, key: K, credit: u64) {
+    fn push(&mut self, key: K) {
         let account =
             self.accounts.entry(key).or_insert(Account { time: i64::MIN, ..Account::default() });
         if !std::mem::replace(&mut account.is_ready, true) {
-            let earliest = self.now - credit as i64;
+            let earliest = self.now - CREDIT as i64;
             (account.is_new, account.time) = (account.time < earliest, account.time.max(earliest));
             self.arrivals += 1;
             self.ready.insert((account.time, self.arrivals), key);
@@ -66,19 +78,24 @@ impl<K: Copy + Eq + Hash> Shares<K> {
         }
     }
 
-    fn forget_idle(&mut self, credit: u64) {
-        self.accounts.retain(|_, it| it.is_ready || it.time > self.now - credit as i64);
+    fn forget_idle(&mut self) {
+        self.accounts.retain(|_, it| it.is_ready || it.time > self.now - CREDIT as i64);
     }
 }
 
+/// The tiers of one user, and the flows in each.
+type Tiers<F> = (Shares<Tier>, [Shares<F>; 3]);
+
 pub struct FairQueue<F> {
     users: Shares<User>,
-    flows: FxHashMap<User, Shares<F>>,
+    flows: FxHashMap<User, Tiers<F>>,
+    /// The tier of the last flow that was removed.
+    served: Tier,
 }
 
 impl<F> Default for FairQueue<F> {
     fn default() -> Self {
-        FairQueue { users: Shares::default(), flows: FxHashMap::default() }
+        FairQueue { users: Shares::default(), flows: FxHashMap::default(), served: Tier::default() }
     }
 }
 
@@ -87,37 +104,41 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
         self.users.ready.is_empty()
     }
 
-    /// Adds a flow that has work. If it was idle, it may do work of the cost `credit` before the busy flows.
-    pub fn push(&mut self, user: User, flow: F, credit: u64) {
-        self.flows.entry(user).or_default().push(flow, credit);
-        self.users.push(user, credit);
+    /// Adds a flow that has work, unless it is in this tier already. It must not be in another one.
+    pub fn push(&mut self, user: User, flow: F, tier: Tier) {
+        let (tiers, flows) = self.flows.entry(user).or_default();
+        flows[tier as usize].push(flow);
+        tiers.push(tier);
+        self.users.push(user);
     }
 
     /// Removes the next flow. The caller must pass it to [`FairQueue::charge`] before the next call.
     pub fn pop(&mut self) -> Option<(User, F)> {
         let user = self.users.pop()?;
-        Some((user, self.flows.get_mut(&user)?.pop()?))
+        let (tiers, flows) = self.flows.get_mut(&user)?;
+        self.served = tiers.pop()?;
+        Some((user, flows[self.served as usize].pop()?))
     }
 
     pub fn charge(&mut self, user: User, flow: F, cost: u64) {
-        self.charge_weighted(user, flow, cost, cost);
-    }
-
-    /// Like [`FairQueue::charge`], but among the flows of the user, the work counts only as `flow_cost`.
-    pub fn charge_weighted(&mut self, user: User, flow: F, cost: u64, flow_cost: u64) {
-        let Some(flows) = self.flows.get_mut(&user) else { return };
-        flows.charge(flow, flow_cost);
+        let Some((tiers, flows)) = self.flows.get_mut(&user) else { return };
+        let flows = &mut flows[self.served as usize];
+        flows.charge(flow, cost);
+        tiers.charge(self.served, cost);
         self.users.charge(user, cost);
         if !flows.ready.is_empty() {
-            self.users.push(user, CREDIT_MAX);
+            tiers.push(self.served);
+        }
+        if !tiers.ready.is_empty() {
+            self.users.push(user);
         }
     }
 
     /// Frees the accounts that equal new ones.
     pub fn forget_idle(&mut self) {
-        self.users.forget_idle(CREDIT_MAX);
+        self.users.forget_idle();
         self.flows.retain(|user, _| self.users.accounts.contains_key(user));
-        self.flows.values_mut().for_each(|flows| flows.forget_idle(CREDIT_MAX));
+        self.flows.values_mut().flat_map(|it| &mut it.1).for_each(Shares::forget_idle);
     }
 }
 
@@ -125,15 +146,13 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
 mod tests {
     use super::*;
 
-    const CREDIT: u64 = 1_000;
-
-    /// Serves `count` times. All flows stay busy, and the work of each costs as much as its number.
+    /// Serves `count` times. All flows stay busy, and the work of each costs a thousand times its number.
     fn serve(queue: &mut FairQueue<u64>, count: usize) -> BTreeMap<u64, u64> {
         let mut spent = BTreeMap::new();
         for _ in 0..count {
             let (user, flow) = queue.pop().unwrap();
-            queue.charge(user, flow, flow);
-            queue.push(user, flow, CREDIT);
+            queue.charge(user, flow, flow * 1_000);
+            queue.push(user, flow, Tier::Busy);
             *spent.entry(flow).or_default() += flow;
         }
         spent
@@ -142,7 +161,7 @@ mod tests {
     #[test]
     fn users_get_equal_cost_however_many_flows_they_have() {
         let mut queue = FairQueue::default();
-        [(1, 70), (2, 10), (2, 500)].iter().for_each(|it| queue.push(it.0, it.1, CREDIT));
+        [(1, 70), (2, 10), (2, 500)].iter().for_each(|it| queue.push(it.0, it.1, Tier::Busy));
         let spent = serve(&mut queue, 10_000);
         assert!(spent[&70].abs_diff(spent[&10] + spent[&500]) <= 500, "{spent:?}");
         assert!(spent[&10].abs_diff(spent[&500]) <= 500, "{spent:?}");
@@ -151,12 +170,12 @@ mod tests {
     #[test]
     fn modest_flow_goes_before_busy_ones() {
         let mut queue = FairQueue::default();
-        (500..600).for_each(|flow| queue.push(1, flow, CREDIT));
+        (500..600).for_each(|flow| queue.push(1, flow, Tier::Busy));
         serve(&mut queue, 300);
         for _ in 0..100 {
-            queue.push(1, 5, CREDIT);
+            queue.push(1, 5, Tier::Busy);
             assert_eq!(queue.pop(), Some((1, 5)));
-            queue.charge(1, 5, 5);
+            queue.charge(1, 5, 5_000);
             serve(&mut queue, 7);
         }
     }
@@ -164,15 +183,15 @@ mod tests {
     #[test]
     fn new_flows_neither_starve_an_old_one_nor_stay_in_memory() {
         let (mut queue, mut served) = (FairQueue::default(), 0);
-        (0..10).for_each(|flow| queue.push(1, flow, 1_000_000));
+        (0..10).for_each(|flow| queue.push(1, flow, Tier::Busy));
         for new in 10..10_000 {
             let (user, flow) = queue.pop().unwrap();
             queue.charge(user, flow, 1_000_000);
-            queue.push(user, if flow == 0 { 0 } else { new }, 1_000_000);
+            queue.push(user, if flow == 0 { 0 } else { new }, Tier::Busy);
             served += u64::from(flow == 0);
         }
         assert!(served > 500, "{served}");
         queue.forget_idle();
-        assert!(queue.flows[&1].accounts.len() < 100);
+        assert!(queue.flows[&1].1[Tier::Busy as usize].accounts.len() < 100);
     }
 }

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::fair_queue::CREDIT_MAX;
+use super::fair_queue::Tier;
 use crate::node::LARGE_REQUEST_BYTES;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
-use crate::rpc::limits::{FEW_CALLS, QUANTUM_COST};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest, txn_of};
@@ -75,19 +74,12 @@ impl Class {
         Some(if is_cheap { Class::Read } else { Class::Scan })
     }
 
-    /// The work that an idle flow may do before the busy ones. Cheap calls also pass a burst of expensive ones that has just
-    /// begun.
-    pub fn credit(self) -> u64 {
-        let is_cheap = matches!(self, Class::Read | Class::Write | Class::Other);
-        CREDIT_MAX / if is_cheap { 1 } else { 4 }
-    }
-
-    /// What a call costs its connection. A cheap one counts less if few calls were open, so that a modest connection keeps its
-    /// rate when an equal share would be too small for it. The user pays in full.
-    pub fn weighted(self, cost: u64, open_calls: u8) -> u64 {
-        const FULL: u64 = FEW_CALLS as u64;
-        let is_cheap = matches!(self, Class::Read | Class::Write) && cost <= QUANTUM_COST / FULL;
-        if is_cheap { cost * u64::from(open_calls).min(FULL) / FULL } else { cost }
+    pub fn tier(self, has_few_calls: bool) -> Tier {
+        match self {
+            Class::Scan | Class::CostlyWrite | Class::LargeWrite => Tier::Expensive,
+            _ if has_few_calls => Tier::Modest,
+            _ => Tier::Busy,
+        }
     }
 
     pub fn is_write(self) -> bool {

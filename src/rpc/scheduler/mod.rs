@@ -24,7 +24,7 @@ use super::reads::Read;
 use super::services::kv::decode::DecodedRequest;
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
-use fair_queue::{FairQueue, User};
+use fair_queue::{FairQueue, Tier, User};
 pub use job::Class;
 use job::{Job, SpareJobs, Work};
 use streams::Streams;
@@ -112,7 +112,8 @@ impl Scheduler {
         match obstacle {
             Some(_) => self.blocked.push((user, connection.id, class)),
             None => {
-                self.queue(class).push(user, FlowId::Calls(connection.id, class), class.credit())
+                let tier = class.tier(connection.has_few_calls());
+                self.queue(class).push(user, FlowId::Calls(connection.id, class), tier)
             }
         }
     }
@@ -330,9 +331,9 @@ impl Core {
         {
             match flow {
                 FlowId::Calls(id, class) => {
-                    let (cost, weighted, obstacle) = self.run_flow(connections, (id, class));
+                    let (cost, obstacle) = self.run_flow(connections, (id, class));
                     total += cost;
-                    self.scheduler.queue(class).charge_weighted(user, flow, cost, weighted);
+                    self.scheduler.queue(class).charge(user, flow, cost);
                     if let Some(connection) = self.keep_listed(connections, (id, class)) {
                         self.scheduler.list(connection, (user, class), obstacle);
                     }
@@ -345,27 +346,26 @@ impl Core {
                     let (cost, has_more) = self.run_streams(connections, id);
                     self.scheduler.reads.charge(user, flow, cost);
                     if has_more {
-                        self.scheduler.reads.push(user, flow, Class::Scan.credit());
+                        self.scheduler.reads.push(user, flow, Tier::Expensive);
                     }
                 }
             }
         }
     }
 
-    /// Runs several jobs of one flow, so that their responses share a system call. Returns their cost, also
-    /// [weighted](Class::weighted).
+    /// Runs several jobs of one flow, so that their responses share a system call. Returns their cost.
     fn run_flow(
         &mut self,
         connections: &mut Connections,
         (id, class): (ConnId, Class),
-    ) -> (u64, u64, Option<Resource>) {
-        let (mut cost, mut weighted) = (0, 0);
+    ) -> (u64, Option<Resource>) {
+        let mut cost = 0;
         while cost < limits::QUANTUM_COST
             && (!class.is_write() || self.may_propose())
             && let Some(connection) = connections.get(id)
         {
             if let obstacle @ Some(_) = self.obstacle(connection, class) {
-                return (cost, weighted, obstacle);
+                return (cost, obstacle);
             }
             if class == Class::LargeWrite
                 && let Some(Job { work: Work::Call(message, _), .. }) =
@@ -373,15 +373,13 @@ impl Core {
                 && !self.node.has_room_for(message.len())
             {
                 self.scheduler.large_bytes = Some(message.len());
-                return (cost, weighted, Some(Resource::Log));
+                return (cost, Some(Resource::Log));
             }
             let Some(job) = connection.flows.pop(class) else { break };
             let (caller, work) = self.scheduler.spare.unbox(job);
-            let job_cost = self.run_job(connections, class, caller, work);
-            cost += job_cost;
-            weighted += class.weighted(job_cost, caller.open_calls);
+            cost += self.run_job(connections, class, caller, work);
         }
-        (cost, weighted, None)
+        (cost, None)
     }
 
     fn run_job(

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::fair_queue::User;
+use super::fair_queue::{Tier, User};
 use super::{Class, FlowId, Scheduler};
 use crate::h2::StreamId;
 use crate::rpc::error::RpcError;
@@ -59,12 +59,12 @@ impl Scheduler {
         let new = || (connection.client.share(), VecDeque::new());
         let (user, keys) = streams.flows.entry(connection.id).or_insert_with(new);
         keys.push_back(key);
-        self.reads.push(*user, FlowId::Streams(connection.id), Class::Scan.credit());
+        self.reads.push(*user, FlowId::Streams(connection.id), Tier::Expensive);
     }
 
     pub(super) fn offer_streams(&mut self) {
         for (id, (user, _)) in &self.streams.flows {
-            self.reads.push(*user, FlowId::Streams(*id), Class::Scan.credit());
+            self.reads.push(*user, FlowId::Streams(*id), Tier::Expensive);
         }
     }
 }

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::fair_queue::{FairQueue, User};
-use super::{Class, FlowId};
+use super::FlowId;
+use super::fair_queue::{FairQueue, Tier, User};
 use crate::rpc::transport::connection::{Caller, ConnId, Connection, Connections};
 use crate::rpc::{Core, limits};
 
@@ -50,7 +50,7 @@ impl<T> TaskQueue<T> {
         let (user, calls) = self.calls.entry(connection.id).or_insert_with(new);
         calls.push_back(call);
         if self.last.is_none_or(|(_, id, _)| id != connection.id) {
-            self.order.push(*user, connection.id, Class::Scan.credit());
+            self.order.push(*user, connection.id, Tier::Expensive);
         }
     }
 
@@ -59,7 +59,7 @@ impl<T> TaskQueue<T> {
             if let Some((user, id, cost)) = self.last.take() {
                 self.order.charge(user, id, cost);
                 if let Some((user, _)) = self.calls.get(&id) {
-                    self.order.push(*user, id, Class::Scan.credit());
+                    self.order.push(*user, id, Tier::Expensive);
                 }
             }
             self.taken += 1;
@@ -111,7 +111,7 @@ impl Core {
     pub(super) fn offer_tasks(&mut self) {
         for task in [Task::LockSearch, Task::LeaseList, Task::Hash] {
             if self.has_work(task) {
-                self.scheduler.reads.push(TASKS_USER, FlowId::Task(task), Class::Scan.credit());
+                self.scheduler.reads.push(TASKS_USER, FlowId::Task(task), Tier::Expensive);
             }
         }
     }

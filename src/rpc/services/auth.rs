@@ -22,7 +22,7 @@ use crate::rpc::access::{Credentials, Parked, TokenKind};
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
-use crate::rpc::scheduler::fair_queue::{CREDIT_MAX, FairQueue, User};
+use crate::rpc::scheduler::fair_queue::{CREDIT, FairQueue, Tier, User};
 use crate::rpc::traffic::client::hash_of_user;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
@@ -87,7 +87,7 @@ impl Passwords {
         self.last_number += 1;
         self.queued += 1;
         self.flows.entry(flow).or_default().push_back((self.last_number, op));
-        self.queue.push(flow.0, flow, CREDIT_MAX);
+        self.queue.push(flow.0, flow, Tier::Expensive);
         self.waiting.insert(self.last_number, (caller, purpose));
         Ok(())
     }
@@ -95,12 +95,12 @@ impl Passwords {
     fn pop(&mut self) -> Option<(u64, Op)> {
         let (user, flow) = self.queue.pop()?;
         // All operations count the same.
-        self.queue.charge(user, flow, CREDIT_MAX);
+        self.queue.charge(user, flow, CREDIT);
         let ops = self.flows.get_mut(&flow)?;
         let next = ops.pop_front();
         match ops.is_empty() {
             true => _ = self.flows.remove(&flow),
-            false => self.queue.push(user, flow, CREDIT_MAX),
+            false => self.queue.push(user, flow, Tier::Expensive),
         }
         self.queued -= 1;
         next

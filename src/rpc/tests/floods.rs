@@ -1,5 +1,7 @@
 //! Floods of small requests that cause much work. No turn may be long, and a modest client must hardly wait.
 
+use std::collections::BTreeSet;
+
 use super::fixture::{Fixture, REQUEST_TIMEOUT_MS, frame};
 use super::flood::{DELETE, Flood, GRANT, PUT, RANGE, REVOKE, TXN, get, op, put};
 use crate::node::io::Queue;
@@ -202,13 +204,32 @@ fn connection_with_few_calls_keeps_its_rate_while_hundreds_share_a_trickle() {
         flood.peers.push(flood.fixture.connect());
         (0..100).for_each(|_| flood.call(n, PUT, &put("flood", vec![])));
     }
-    // The first calls of each connection have found few others open.
-    flood.expect_turns_until(|it| it.open.len() < 6_700);
-    for _ in 0..300 {
+    // Each connection had few calls when its first one was queued.
+    (0..300).for_each(|_| flood.turn());
+    for _ in 0..600 {
         assert!(flood.time(1, PUT, &put("a", vec![])) <= 20);
         (0..3).for_each(|_| flood.turn());
     }
     assert!(!flood.open.is_empty());
+}
+
+#[test]
+fn lists_and_busy_connections_pass_thousands_of_connections_with_one_call_each() {
+    const QUIET: usize = 2_500;
+    let mut flood = Flood::new(QUIET + 2);
+    flood.fill(10, 1);
+    let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
+    for round in 0..12 {
+        let busy = BTreeSet::from_iter(flood.open.iter().map(|it| it.0));
+        (0..QUIET).filter(|it| !busy.contains(it)).for_each(|it| flood.call(it, RANGE, &get("a")));
+        if round == 3 {
+            flood.call(QUIET, RANGE, &list);
+            (0..600).for_each(|_| flood.call(QUIET + 1, RANGE, &get("a")));
+        }
+        flood.turn();
+    }
+    assert_eq!(flood.open.iter().filter(|it| it.0 >= QUIET).count(), 0);
+    assert!(!flood.open.is_empty(), "the flood must leave a queue");
 }
 
 #[test]
