@@ -158,12 +158,13 @@ fn modest_write_passes_a_flood_of_small_costly_or_large_writes() {
     }
 }
 
-/// Keeps `calls` puts open for 60 turns that take `turn_ms` more. Returns the most open proposals in the last ten.
-fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, turn_ms: u64) -> usize {
+/// Keeps `calls` puts open for 60 turns that take `ms_per_100` more for 100 open proposals. Returns the most open proposals in the last ten.
+fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, ms_per_100: u64) -> usize {
     let open = (0..60).map(|_| {
         (flood.open.len()..calls)
             .for_each(|n| flood.call(n % 4, PUT, &put("flood", vec![1; value_bytes])));
-        flood.fixture.now_ms += turn_ms;
+        flood.fixture.now_ms +=
+            ms_per_100 * flood.fixture.server.node().pending_proposals() as u64 / 100;
         flood.turn();
         flood.fixture.server.node().pending_proposals()
     });
@@ -174,8 +175,8 @@ fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, turn_ms: 
 fn fewer_writes_enter_the_log_while_applying_is_slower_than_estimated() {
     let mut flood = Flood::new(4);
     flood.time(0, PUT, &put("first", vec![]));
-    let [slow, fast] = [20, 0].map(|turn_ms| open_proposals(&mut flood, 4_000, 0, turn_ms));
-    assert!(slow < 800 && fast > 1_500, "{slow} {fast}");
+    let [slow, fast] = [1, 0].map(|ms| open_proposals(&mut flood, 4_000, 0, ms));
+    assert!(slow < 1_500 && fast > 1_800, "{slow} {fast}");
 }
 
 #[test]
