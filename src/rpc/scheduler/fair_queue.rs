@@ -17,12 +17,14 @@ pub const CREDIT: u64 = 1_000_000;
 
 /// The tiers of a user have equal shares. So a modest connection keeps its rate beside hundreds of greedy ones, and no
 /// number of flows in one tier starves another.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Tier {
     /// Cheap calls of connections with few open calls.
     Modest,
     /// Other cheap calls.
     Busy,
+    /// The requests of keep-alive streams.
+    Renewals,
     #[default]
     Expensive,
 }
@@ -84,7 +86,7 @@ impl<K: Copy + Eq + Hash> Shares<K> {
 }
 
 /// The tiers of one user, and the flows in each.
-type Tiers<F> = (Shares<Tier>, [Shares<F>; 3]);
+type Tiers<F> = (Shares<Tier>, [Shares<F>; 4]);
 
 pub struct FairQueue<F> {
     users: Shares<User>,

@@ -24,10 +24,10 @@ use super::reads::Read;
 use super::services::kv::decode::DecodedRequest;
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
-use fair_queue::{FairQueue, Tier, User};
+use fair_queue::{FairQueue, User};
 pub use job::Class;
 use job::{Job, SpareJobs, Work};
-use streams::Streams;
+use streams::{Streams, StreamsId};
 use tasks::Task;
 use write_window::WriteWindow;
 
@@ -56,7 +56,7 @@ impl Resource {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum FlowId {
     Calls(ConnId, Class),
-    Streams(ConnId),
+    Streams(StreamsId),
     Task(Task),
 }
 
@@ -346,7 +346,7 @@ impl Core {
                     let (cost, has_more) = self.run_streams(connections, id);
                     self.scheduler.reads.charge(user, flow, cost);
                     if has_more {
-                        self.scheduler.reads.push(user, flow, Tier::Expensive);
+                        self.scheduler.reads.push(user, flow, id.1);
                     }
                 }
             }

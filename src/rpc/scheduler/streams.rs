@@ -1,6 +1,7 @@
 //! The streams that have work for the scheduler: a response that is produced in slices, or requests that were held back.
 //!
-//! Those of one connection form one flow, and take turns within it. Nothing reports that a waiting stream can go on, so
+//! Those of one connection form a flow, and take turns within it; its keep-alive streams form another.
+//! Nothing reports that a waiting stream can go on, so
 //! each turn offers all flows to the scheduler again.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -19,11 +20,13 @@ use crate::rpc::transport::connection::{
 };
 use crate::rpc::{Core, limits};
 
+pub(super) type StreamsId = (ConnId, Tier);
+
 #[derive(Default)]
 pub struct Streams {
-    flows: BTreeMap<ConnId, (User, VecDeque<StreamKey>)>,
-    /// For each stream in `flows`, whether it is a large range.
-    members: FxHashMap<StreamKey, bool>,
+    flows: BTreeMap<StreamsId, (User, VecDeque<StreamKey>)>,
+    /// For each stream in `flows`, whether it is a large range, and its tier.
+    members: FxHashMap<StreamKey, (bool, Tier)>,
     large_ranges: usize,
     pub sorts: Sorts,
 }
@@ -53,25 +56,32 @@ impl Scheduler {
         if streams.contains(key) {
             return;
         }
-        let is_range = matches!(connection.calls.get(&stream), Some(Call::LargeRange(_)));
-        streams.members.insert(key, is_range);
+        let call = connection.calls.get(&stream);
+        let is_range = matches!(call, Some(Call::LargeRange(_)));
+        let tier =
+            if matches!(call, Some(Call::KeepAlive(_))) { Tier::Renewals } else { Tier::Expensive };
+        streams.members.insert(key, (is_range, tier));
         streams.large_ranges += usize::from(is_range);
         let new = || (connection.client.share(), VecDeque::new());
-        let (user, keys) = streams.flows.entry(connection.id).or_insert_with(new);
+        let (user, keys) = streams.flows.entry((connection.id, tier)).or_insert_with(new);
         keys.push_back(key);
-        self.reads.push(*user, FlowId::Streams(connection.id), Tier::Expensive);
+        self.reads.push(*user, FlowId::Streams((connection.id, tier)), tier);
     }
 
     pub(super) fn offer_streams(&mut self) {
         for (id, (user, _)) in &self.streams.flows {
-            self.reads.push(*user, FlowId::Streams(*id), Tier::Expensive);
+            self.reads.push(*user, FlowId::Streams(*id), id.1);
         }
     }
 }
 
 impl Core {
     /// Advances the streams of a connection by one quantum. Returns the cost, and whether some could go on.
-    pub(super) fn run_streams(&mut self, connections: &mut Connections, id: ConnId) -> (u64, bool) {
+    pub(super) fn run_streams(
+        &mut self,
+        connections: &mut Connections,
+        id: StreamsId,
+    ) -> (u64, bool) {
         // `waiting` counts consecutive streams that could not advance.
         let (mut cost, mut waiting) = (0, 0);
         while let Some((_, keys)) = self.scheduler.streams.flows.get_mut(&id) {
@@ -94,14 +104,15 @@ impl Core {
 
     fn remove_stream(&mut self, key: StreamKey) {
         let streams = &mut self.scheduler.streams;
-        streams.large_ranges -= usize::from(streams.members.remove(&key) == Some(true));
         streams.sorts.remove(key);
-        let Some((_, keys)) = streams.flows.get_mut(&key.connection) else { return };
+        let Some((is_range, tier)) = streams.members.remove(&key) else { return };
+        streams.large_ranges -= usize::from(is_range);
+        let Some((_, keys)) = streams.flows.get_mut(&(key.connection, tier)) else { return };
         if let Some(at) = keys.iter().rposition(|it| *it == key) {
             keys.remove(at);
         }
         if keys.is_empty() {
-            streams.flows.remove(&key.connection);
+            streams.flows.remove(&(key.connection, tier));
         }
     }
 

@@ -12,8 +12,8 @@ use crate::h2::encode_block;
 use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest,
-    WatchProgressRequest, WatchRequest, WatchResponse,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest,
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use crate::rpc::{ListenerKind, limits};
 
@@ -222,6 +222,19 @@ fn flood_of_renewals_waits_and_lets_those_of_others_pass() {
     assert!(flood.time(0, RANGE, &get("a")) <= 3 && count(&flood, greedy[79]) < 1_000);
     flood.expect_turns_until(|it| it.fixture.server.core.scheduler.streams.is_empty());
     flood.expect_turns_until(|it| greedy.iter().all(|stream| count(it, *stream) == 1_000));
+}
+
+#[test]
+fn many_renewals_of_one_stream_pass_a_burst_of_lists() {
+    let mut flood = Flood::new(301);
+    flood.fill(2_000, 1);
+    let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
+    (0..1_200).for_each(|n| flood.call(n % 300, RANGE, &list));
+    flood.turn();
+    let (at, stream) = flood.stream(300, KEEP_ALIVE);
+    flood.repeat((at, stream), &LeaseKeepAliveRequest { id: 1 }, 100);
+    let answers = |it: &Flood| it.peers[at].answers[&stream].messages::<LeaseKeepAliveResponse>();
+    assert!(flood.expect_turns_until(|it| answers(it).len() == 100) <= 3);
 }
 
 #[test]
