@@ -82,7 +82,7 @@ pub struct Reads {
 impl Reads {
     pub fn push(&mut self, read: Read) -> Result<(), RpcError> {
         // A flood must not make the reads of others fail, nor health checks.
-        let is_modest = read.caller().is_none_or(|it| it.is_one_of_few());
+        let is_modest = read.caller().is_none_or(|it| it.is_one_of_few);
         if self.len() >= limits::PENDING_READS_MAX * (1 + usize::from(is_modest)) {
             return Err(error::TOO_MANY_REQUESTS);
         }

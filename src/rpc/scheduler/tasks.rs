@@ -41,10 +41,6 @@ impl<T> TaskQueue<T> {
         self.calls.is_empty()
     }
 
-    pub fn len(&self) -> usize {
-        self.calls.values().map(|(_, calls)| calls.len()).sum()
-    }
-
     pub fn push(&mut self, connection: &Connection, call: T) {
         let new = || (connection.client.share(), VecDeque::new());
         let (user, calls) = self.calls.entry(connection.id).or_insert_with(new);

@@ -543,3 +543,10 @@ fn search_for_a_leader_passes_a_flood_of_long_ones() {
     assert!(flood.open.len() > 50);
     flood.finish();
 }
+
+#[test]
+fn hashes_of_many_connections_wait_and_are_not_refused() {
+    let mut flood = Flood::new(50);
+    (0..50).for_each(|n| flood.call(n, "/etcdserverpb.Maintenance/HashKV", &()));
+    flood.finish();
+}

@@ -67,15 +67,11 @@ pub struct Caller {
     /// For a write: its class, and the estimated cost of each of its proposals.
     pub class: Class,
     pub cost: u32,
-    /// The number of open calls of its connection when it arrived, up to 255.
-    pub open_calls: u8,
+    /// Whether its connection had few open calls when it arrived.
+    pub is_one_of_few: bool,
 }
 
 impl Caller {
-    pub fn is_one_of_few(&self) -> bool {
-        usize::from(self.open_calls) <= limits::FEW_CALLS
-    }
-
     /// Whether the call is still open: it was not answered or cancelled, and its connection exists.
     pub fn waits(&self, connections: &mut Connections) -> bool {
         connections.get(self.connection).is_some_and(|it| it.calls.contains_key(&self.stream))

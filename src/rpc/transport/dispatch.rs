@@ -515,7 +515,7 @@ impl Core {
             tag,
             class: Class::Other,
             cost: 0,
-            open_calls: connection.calls.len().try_into().unwrap_or(u8::MAX),
+            is_one_of_few: connection.calls.len() <= limits::FEW_CALLS,
         };
         // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
         let arrived = connection.large.remove(stream);

@@ -36,9 +36,6 @@ const NOT_DEFRAGMENTED: RpcError =
 /// Maximum number of revisions that a Hash or HashKV call reads in one step. Chosen so that a step takes far less than
 /// a millisecond.
 const HASH_SLICE: usize = 512;
-/// Maximum number of concurrent Hash and HashKV calls. Each reads all stored revisions. A connection with no other call
-/// is refused only at twice this number.
-const HASHES_MAX: usize = 16;
 
 /// A version as (major, minor).
 type Minor = (i64, i64);
@@ -323,9 +320,6 @@ impl Core {
         caller: Caller,
         work: HashKind,
     ) -> UnaryResult {
-        if self.maintenance.hashes.len() >= HASHES_MAX * (1 + usize::from(caller.open_calls == 1)) {
-            return error::TOO_MANY_REQUESTS.into();
-        }
         let revision = self.node.applier.mvcc.current_revision();
         self.queue_hash(connections, HashTask { caller, revision, work });
         UnaryResult::Later
