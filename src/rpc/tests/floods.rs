@@ -550,3 +550,15 @@ fn hashes_of_many_connections_wait_and_are_not_refused() {
     (0..50).for_each(|n| flood.call(n, "/etcdserverpb.Maintenance/HashKV", &()));
     flood.finish();
 }
+
+#[test]
+fn queued_search_outlasts_the_request_timeout() {
+    let mut flood = Flood::new(1);
+    flood.fill(3_000, 0);
+    (0..10).for_each(|_| {
+        flood.call(0, "/v3electionpb.Election/Leader", &LeaderRequest { name: "key".into() })
+    });
+    flood.turn();
+    flood.fixture.now_ms += 2 * REQUEST_TIMEOUT_MS;
+    assert!(flood.finish() > 1);
+}

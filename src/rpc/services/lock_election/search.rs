@@ -128,7 +128,11 @@ impl Core {
             }
         }
         // The partial search is dropped, so that a waiting call pins no read view.
-        self.queue_search(connections, self.caller_for_step(caller));
+        let deadline_ms = self.now_ms + limits::STALL_TIMEOUT_MS;
+        self.queue_search(
+            connections,
+            Caller { deadline_ms, is_clients_deadline: false, ..caller },
+        );
     }
 
     fn queue_search(&mut self, connections: &mut Connections, caller: Caller) {
