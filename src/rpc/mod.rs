@@ -324,11 +324,11 @@ impl Server {
         let core = &mut self.core;
         core.now_ms = now_ms;
         core.turn_ms.store(now_ms, Relaxed);
-        core.needs_turn = false;
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
         core.run_waiting_writes(&mut self.connections);
         core.request_read_index();
+        core.needs_turn = false;
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();

@@ -271,6 +271,7 @@ impl Core {
                 // The node retries a lost proposal, but must not do so after the call has timed out.
                 self.node.set_proposal_deadline(id, caller.deadline_ms);
                 let since_ms = self.node.now_ms();
+                self.needs_turn = true;
                 self.scheduler.window.add(caller.cost, self.now_ms);
                 self.proposals.insert(id, Proposal { caller, then, since_ms });
                 UnaryResult::Later

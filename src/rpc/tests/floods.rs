@@ -562,3 +562,18 @@ fn queued_search_outlasts_the_request_timeout() {
     flood.fixture.now_ms += 2 * REQUEST_TIMEOUT_MS;
     assert!(flood.finish() > 1);
 }
+
+#[test]
+fn time_to_live_waits_for_no_timer() {
+    let mut flood = Flood::new(1);
+    flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 600 });
+    flood.call(
+        0,
+        "/etcdserverpb.Lease/LeaseTimeToLive",
+        &LeaseTimeToLiveRequest { id: 1, keys: false },
+    );
+    flood.turn();
+    let now_ms = flood.fixture.now_ms;
+    assert!(flood.open.is_empty() || flood.fixture.server.next_deadline(now_ms) <= now_ms);
+    flood.finish();
+}

@@ -99,6 +99,7 @@ impl Core {
     pub(crate) fn ask_time_to_live(&mut self, caller: Caller, request: LeaseTimeToLiveRequest) {
         let number = self.node.lease_time_to_live(LeaseId(request.id));
         self.lease.queries.insert(number, (caller, request));
+        self.needs_turn = true;
     }
 
     /// Handles the leader's response to a renewal or a TTL request.
