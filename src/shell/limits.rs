@@ -94,8 +94,16 @@ pub const LINGER: Duration = Duration::from_secs(1);
 /// apart. The value matches the default timeout of a TLS handshake.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of concurrent TLS handshakes. Beyond it, the oldest is aborted. Each uses tens of KiB.
+/// Maximum number of concurrent TLS handshakes. Beyond it, one is aborted. Each uses tens of KiB.
 pub const HANDSHAKES_MAX: usize = 1_000;
+
+/// The steps of TLS handshakes between two turns of the event loop, and those of one host. A step takes up to a
+/// millisecond with the usual keys.
+pub(super) const HANDSHAKE_STEPS: u64 = 4;
+pub(super) const HOST_HANDSHAKE_STEPS: u64 = 3;
+
+/// A client that has not answered a step of its handshake for this long is the first to be aborted.
+pub(super) const HANDSHAKE_SILENCE: Duration = Duration::from_secs(1);
 
 /// Maximum bytes per socket read during a TLS handshake. Most handshake messages are smaller.
 pub const HANDSHAKE_READ_BYTES: usize = 4 << 10;

@@ -1,25 +1,21 @@
 //! TLS handshakes. The other side is authenticated before any application data is exchanged.
 
+use super::handshake_queue::{Handshake, HandshakeQueue, Stage};
 use super::resolver::System;
-use crate::shell::limits::{HANDSHAKE_READ_BYTES, HANDSHAKES_MAX};
+use crate::shell::limits::{HANDSHAKE_READ_BYTES, HANDSHAKE_STEPS, HANDSHAKES_MAX};
 use crate::shell::network::socket::{Sent, Socket};
-use crate::shell::runtime::notify::Notify;
 use crate::shell::runtime::{Semaphore, on_own_thread, sleep};
 use crate::tls::{Certificate, Session, describe, fits_address};
 use futures_lite::future;
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// The TLS handshakes in progress on one thread. If there are too many, the oldest is aborted, since a legitimate
-/// client finishes within milliseconds.
+/// The TLS handshakes in progress on one thread.
 pub struct Handshakes {
-    open: RefCell<BTreeMap<u64, Rc<Notify>>>,
-    next: Cell<u64>,
-    /// A semaphore with one permit, held while received handshake data is processed. Handshakes are CPU-heavy, so they
+    open: RefCell<HandshakeQueue>,
+    /// A permit is held while received handshake data is processed. Handshakes are CPU-heavy, so they
     /// take turns, and other tasks get to run in between.
     step: Semaphore,
     pub timeout: Duration,
@@ -50,8 +46,7 @@ impl Handshakes {
     pub fn new(timeout: Duration, open_max: usize) -> Handshakes {
         Handshakes {
             open: RefCell::default(),
-            next: Cell::new(0),
-            step: Semaphore::new(1),
+            step: Semaphore::new(HANDSHAKE_STEPS),
             timeout,
             open_max,
         }
@@ -65,19 +60,10 @@ impl Handshakes {
         mut session: Session,
         checks_address: bool,
     ) -> Result<Session, Failed> {
-        let number = self.next.replace(self.next.get() + 1);
-        let aborted = Rc::new(Notify::default());
-        let evicted = {
-            let mut open = self.open.borrow_mut();
-            open.insert(number, aborted.clone());
-            // Evict the oldest instead of refusing the newest, or idle connections could lock out all clients.
-            if open.len() > self.open_max { open.pop_first() } else { None }
-        };
-        if let Some((_, oldest)) = evicted {
-            oldest.notify();
-        }
+        let host = socket.remote().map(|it| it.ip());
+        let place = self.open.borrow_mut().add(host, self.open_max, Instant::now());
         let handshake = async {
-            self.exchange_messages(socket, &mut session).await?;
+            self.exchange_messages(socket, &mut session, &place).await?;
             match checks_address {
                 true => check_address(socket, &session).await,
                 false => Ok(()),
@@ -88,13 +74,13 @@ impl Handshakes {
             Err(format!("tls: handshake timeout: it took longer than {:?}", self.timeout))
         };
         let eviction = async {
-            aborted.wait().await;
+            place.aborted.wait().await;
             Err(format!(
                 "tls: handshake ended in favour of newer ones: the maximum of {HANDSHAKES_MAX} is reached"
             ))
         };
         let outcome = future::or(handshake, future::or(timeout, eviction)).await;
-        self.open.borrow_mut().remove(&number);
+        self.open.borrow_mut().remove(&place);
         match outcome {
             Ok(()) => Ok(session),
             Err(reason) => Err(Failed {
@@ -110,6 +96,7 @@ impl Handshakes {
         &self,
         socket: &Socket,
         session: &mut Session,
+        place: &Handshake,
     ) -> Result<(), String> {
         let mut buffer = vec![0; HANDSHAKE_READ_BYTES];
         let mut out = Vec::new();
@@ -129,6 +116,9 @@ impl Handshakes {
                 Err(error) => return Err(error.to_string()),
             };
             // Take the permit only after the read, so that a silent client does not hold up the others.
+            place.stage.set(Stage::Queued);
+            let of_host =
+                place.host_steps.acquire_permit(1).await.map_err(|error| error.to_string())?;
             let step = self.step.acquire_permit(1).await.map_err(|error| error.to_string())?;
             let mut rest = buffer.get(..read).unwrap_or_default();
             while !rest.is_empty() {
@@ -143,7 +133,8 @@ impl Handshakes {
             }
             // Hold the permit while yielding, so that the event loop gets a turn before the next handshake step.
             future::yield_now().await;
-            drop(step);
+            drop((step, of_host));
+            place.stage.set(Stage::Answered(Instant::now()));
         }
     }
 }

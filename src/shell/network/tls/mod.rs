@@ -12,6 +12,7 @@
 
 mod files;
 mod handshake;
+mod handshake_queue;
 mod resolver;
 mod stream;
 
