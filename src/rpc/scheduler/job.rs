@@ -1,6 +1,6 @@
 //! A call that waits for the scheduler, and its class.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::fair_queue::Tier;
@@ -16,6 +16,8 @@ use crate::rpc::transport::connection::Caller;
 const CHEAP_OPERATIONS_MAX: usize = 8;
 /// About the calls that arrive before one turn.
 const SPARE_JOBS_MAX: usize = 4_096;
+/// One job can keep a whole block alive, so a block is within the estimate for a call (`limits::CALL_BYTES`).
+const BLOCK_BYTES: usize = 512;
 
 /// The calls of one class and one connection start in their order. Those of other classes may pass them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -121,8 +123,7 @@ impl Job {
     }
 
     /// Copies the request, because a slice would keep the whole receive buffer alive.
-    pub fn new(class: Class, caller: Caller, work: Work) -> Job {
-        let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
+    fn new(class: Class, caller: Caller, work: Work, mut copy: impl FnMut(&[u8]) -> Bytes) -> Job {
         let (bytes, work) = match work {
             // Its message is copied already, and is counted separately.
             work if class == Class::LargeWrite => (0, work),
@@ -143,21 +144,38 @@ impl Job {
     }
 }
 
-/// The memory of jobs that have run. A flood reuses it, because the allocator is slow for blocks of this size.
+/// Allocates the jobs. A flood would otherwise spend much of its time in the allocator.
 #[derive(Default)]
-pub struct SpareJobs(#[expect(clippy::vec_box, reason = "the boxes are reused")] Vec<Box<Job>>);
+pub struct JobMemory {
+    #[expect(clippy::vec_box, reason = "the boxes are reused")]
+    spare: Vec<Box<Job>>,
+    /// The rest of the block that short keys and messages share.
+    block: BytesMut,
+}
 
-impl SpareJobs {
-    pub fn boxed(&mut self, job: Job) -> Box<Job> {
-        let Some(mut spare) = self.0.pop() else { return Box::new(job) };
+impl JobMemory {
+    pub fn job(&mut self, class: Class, caller: Caller, work: Work) -> Box<Job> {
+        let job = Job::new(class, caller, work, |bytes| self.copy(bytes));
+        let Some(mut spare) = self.spare.pop() else { return Box::new(job) };
         *spare = job;
         spare
     }
 
+    fn copy(&mut self, bytes: &[u8]) -> Bytes {
+        if bytes.is_empty() || bytes.len() > BLOCK_BYTES / 8 {
+            return Bytes::copy_from_slice(bytes);
+        }
+        if self.block.capacity() < bytes.len() {
+            self.block = BytesMut::with_capacity(BLOCK_BYTES);
+        }
+        self.block.extend_from_slice(bytes);
+        self.block.split().freeze()
+    }
+
     pub fn unbox(&mut self, mut job: Box<Job>) -> (Caller, Work) {
         let parts = (job.caller, std::mem::replace(&mut job.work, Work::Call(Bytes::new(), None)));
-        if self.0.len() < SPARE_JOBS_MAX {
-            self.0.push(job);
+        if self.spare.len() < SPARE_JOBS_MAX {
+            self.spare.push(job);
         }
         parts
     }

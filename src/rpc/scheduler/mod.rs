@@ -26,7 +26,7 @@ use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
 use fair_queue::{FairQueue, User};
 pub use job::Class;
-use job::{Job, SpareJobs, Work};
+use job::{Job, JobMemory, Work};
 use streams::{Streams, StreamsId};
 use tasks::Task;
 use write_window::WriteWindow;
@@ -66,7 +66,7 @@ pub(crate) struct Scheduler {
     writes: FairQueue<FlowId>,
     /// The flows whose first job cannot start, although other jobs could.
     blocked: Vec<(User, ConnId, Class)>,
-    spare: SpareJobs,
+    memory: JobMemory,
     pub streams: Streams,
     /// The number of flows of large writes in these lists.
     large_flows: usize,
@@ -267,8 +267,7 @@ impl Core {
         let Some(connection) = connection.filter(|it| it.calls.contains_key(&caller.stream)) else {
             return;
         };
-        if !connection.flows.push(class, self.scheduler.spare.boxed(Job::new(class, caller, work)))
-        {
+        if !connection.flows.push(class, self.scheduler.memory.job(class, caller, work)) {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         if connection.flows.get(class).waits_for.is_none() {
@@ -376,7 +375,7 @@ impl Core {
                 return (cost, Some(Resource::Log));
             }
             let Some(job) = connection.flows.pop(class) else { break };
-            let (caller, work) = self.scheduler.spare.unbox(job);
+            let (caller, work) = self.scheduler.memory.unbox(job);
             cost += self.run_job(connections, class, caller, work);
         }
         (cost, None)
@@ -411,7 +410,7 @@ impl Core {
     pub(crate) fn expire_waiting(&mut self, connections: &mut Connections) {
         let scheduler = &mut self.scheduler;
         if scheduler.is_idle() && scheduler.streams.is_empty() {
-            (scheduler.reads, scheduler.writes, scheduler.spare) = Default::default();
+            (scheduler.reads, scheduler.writes, scheduler.memory) = Default::default();
             return;
         }
         scheduler.reads.forget_idle();
