@@ -102,7 +102,7 @@ pub const HANDSHAKES_MAX: usize = 1_000;
 pub(super) const HANDSHAKE_STEPS: u64 = 4;
 pub(super) const HOST_HANDSHAKE_STEPS: u64 = 3;
 
-/// A client that has not answered a step of its handshake for this long is the first to be aborted.
+/// A client that has not finished its handshake this long after the first step is the first to be aborted.
 pub(super) const HANDSHAKE_SILENCE: Duration = Duration::from_secs(1);
 
 /// Maximum bytes per socket read during a TLS handshake. Most handshake messages are smaller.

@@ -99,7 +99,7 @@ impl Handshakes {
         place: &Handshake,
     ) -> Result<(), String> {
         let mut buffer = vec![0; HANDSHAKE_READ_BYTES];
-        let mut out = Vec::new();
+        let (mut out, mut first_step) = (Vec::new(), None);
         loop {
             session.take_output(&mut out);
             write_all(socket, &out).await.map_err(|error| error.to_string())?;
@@ -134,7 +134,7 @@ impl Handshakes {
             // Hold the permit while yielding, so that the event loop gets a turn before the next handshake step.
             future::yield_now().await;
             drop((step, of_host));
-            place.stage.set(Stage::Answered(Instant::now()));
+            place.stage.set(Stage::Answered(*first_step.get_or_insert_with(Instant::now)));
         }
     }
 }

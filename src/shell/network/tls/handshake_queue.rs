@@ -18,7 +18,7 @@ pub enum Stage {
     New,
     /// It waits for its turn.
     Queued,
-    /// The other side has had to answer since this time.
+    /// It waits for the other side. Its first step was at this time.
     Answered(Instant),
 }
 
@@ -65,18 +65,18 @@ impl HandshakeQueue {
         }
     }
 
-    /// Chooses from the host with the most handshakes. Silent ones go first, so that they lock nobody out. Then the newest
-    /// goes, so that the others get to their end.
+    /// Chooses from the hosts with the most handshakes. Silent or slow ones go first, so that they lock nobody out. In a
+    /// storm from one host, its newest goes next, so that the others get to their end.
     fn victim(&self, now: Instant) -> Option<Rc<Handshake>> {
-        let is_silent = |it: &&Rc<Handshake>| match it.stage.get() {
-            Stage::New => true,
-            Stage::Queued => false,
-            Stage::Answered(since) => since + HANDSHAKE_SILENCE <= now,
-        };
         let most = self.hosts.values().map(BTreeMap::len).max()?;
+        let is_idle = |it: &&Rc<Handshake>| match it.stage.get() {
+            Stage::New => true,
+            Stage::Queued => most == 1,
+            Stage::Answered(since) => most == 1 || since + HANDSHAKE_SILENCE <= now,
+        };
         let all = self.hosts.values().filter(|it| it.len() == most).flat_map(BTreeMap::values);
-        let silent = all.clone().filter(is_silent).min_by_key(|it| it.number);
-        silent.or_else(|| all.max_by_key(|it| it.number)).cloned()
+        let idle = all.clone().filter(is_idle).min_by_key(|it| it.number);
+        idle.or_else(|| all.max_by_key(|it| it.number)).cloned()
     }
 }
 
@@ -101,5 +101,14 @@ mod tests {
         assert_eq!(numbers(&queue), [0, 1, 2, 3, 6]);
         queue.add(greedy, 5, now + HANDSHAKE_SILENCE);
         assert_eq!(numbers(&queue), [0, 1, 3, 7, 6]);
+    }
+
+    #[test]
+    fn newcomer_replaces_the_oldest_handshake_if_each_host_has_one() {
+        let (mut queue, now) = (HandshakeQueue::default(), Instant::now());
+        let host = |number| Some(IpAddr::from([127, 0, 0, number]));
+        (0..5).for_each(|it| queue.add(host(it), 5, now).stage.set(Stage::Answered(now)));
+        queue.add(host(5), 5, now);
+        assert_eq!(Vec::from_iter(queue.hosts.keys().copied()), [1, 2, 3, 4, 5].map(host));
     }
 }
