@@ -50,6 +50,8 @@ const CANCEL_COST: u64 = 300;
 const CANCELS_PER_TURN: u64 = 2 * limits::TURN_COST / limits::CALL_COST;
 /// The number of watchers that one turn visits for periodic progress notifications.
 const NOTIFIED_PER_TURN: usize = 5_000;
+/// A stream that has no room for them is tried again after this time.
+const NOTIFY_RETRY_MS: u64 = 100;
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -419,9 +421,13 @@ impl Core {
             if call.due_ms != due_ms {
                 continue;
             }
-            // A message cannot be sent in the middle of a large response. The stream skips this interval.
-            let is_skipped = call.long.is_some() || is_unread;
-            let mut due = call.watchers.range(call.due_from..).take_while(|_| !is_skipped);
+            // A message cannot be sent in the middle of a large response.
+            if call.long.is_some() || is_unread {
+                call.due_ms = now_ms + NOTIFY_RETRY_MS;
+                self.watch.progress.insert((call.due_ms, key), ());
+                continue;
+            }
+            let mut due = call.watchers.range(call.due_from..);
             let mut quiet = Vec::new();
             for (id, watching) in due.by_ref().take(NOTIFIED_PER_TURN - watchers) {
                 watchers += 1;

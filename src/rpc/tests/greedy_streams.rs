@@ -287,6 +287,24 @@ fn periodic_progress_notifications_are_spread_over_turns() {
     }
 }
 
+#[test]
+fn periodic_progress_notifications_go_on_when_earlier_ones_have_been_read() {
+    const WATCHERS: usize = 150_000;
+    let mut flood = Flood::new(1);
+    let create =
+        WatchCreateRequest { key: "a".into(), progress_notify: true, ..Default::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let stream = flood.stream(0, WATCH);
+    for _ in 0..WATCHERS / 1_000 {
+        flood.repeat(stream, &create, 1_000);
+        flood.turn();
+    }
+    flood.fixture.now_ms += 600_000;
+    (0..40).for_each(|_| flood.fixture.turn());
+    (0..400).for_each(|_| flood.turn());
+    assert_eq!(flood.responses(stream).len(), 2 * WATCHERS);
+}
+
 fn compressed(request: &impl Message) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(&request.encode_to_vec()).unwrap();
