@@ -59,6 +59,11 @@ impl Core {
         });
         let given_up = self.auth.passwords.expire(now_ms);
         late.extend(given_up.into_iter().map(|caller| (caller, error::TIMEOUT)));
+        // The limits on open calls bound these queues only if ended calls leave them.
+        self.locks.searches.waiting.retain(|caller| caller.waits(connections));
+        self.lease.lists.retain(|caller| caller.waits(connections));
+        self.maintenance.hashes.retain(|task| task.caller.waits(connections));
+        self.maintenance.defragments.retain(|(caller, _)| caller.waits(connections));
         let searching = self.locks.searches.expire(now_ms);
         late.extend(searching.into_iter().map(|caller| (caller, error::TIMEOUT)));
         for read in self.reads.expire(connections, now_ms) {

@@ -577,3 +577,19 @@ fn time_to_live_waits_for_no_timer() {
     assert!(flood.open.is_empty() || flood.fixture.server.next_deadline(now_ms) <= now_ms);
     flood.finish();
 }
+
+#[test]
+fn long_calls_of_closed_connections_leave_their_queues() {
+    let mut flood = Flood::new(1);
+    flood.fill(3_000, 0);
+    for _ in 0..300 {
+        flood.call(0, "/v3electionpb.Election/Leader", &LeaderRequest { name: "key".into() });
+        flood.call(0, "/etcdserverpb.Maintenance/HashKV", &());
+    }
+    flood.turn();
+    flood.fixture.server.disconnect(flood.peers[0].id);
+    flood.fixture.now_ms += limits::DEADLINE_SCAN_MS;
+    flood.fixture.turn();
+    let core = &flood.fixture.server.core;
+    assert!(core.maintenance.hashes.is_empty() && core.locks.searches.waiting.is_empty());
+}

@@ -69,7 +69,7 @@ fn target_of(text: &str) -> Option<Minor> {
 
 /// A Hash or HashKV call in progress.
 pub struct HashTask {
-    caller: Caller,
+    pub caller: Caller,
     /// The revision for the response header.
     revision: i64,
     work: HashKind,
