@@ -32,7 +32,8 @@ pub enum Tier {
 #[derive(Default)]
 struct Account {
     time: i64,
-    is_ready: bool,
+    /// Its key in [`Shares::ready`].
+    place: Option<(i64, u64)>,
     /// Whether it has not been served since it was idle.
     is_new: bool,
 }
@@ -56,19 +57,25 @@ impl<K: Copy + Eq + Hash> Shares<K> {
     fn push(&mut self, key: K) {
         let account =
             self.accounts.entry(key).or_insert(Account { time: i64::MIN, ..Account::default() });
-        if !std::mem::replace(&mut account.is_ready, true) {
+        if account.place.is_none() {
             let earliest = self.now - CREDIT as i64;
             (account.is_new, account.time) = (account.time < earliest, account.time.max(earliest));
             self.arrivals += 1;
-            self.ready.insert((account.time, self.arrivals), key);
+            self.ready.insert(*account.place.insert((account.time, self.arrivals)), key);
         }
     }
 
     fn pop(&mut self) -> Option<K> {
         let ((time, _), key) = self.ready.pop_first()?;
         self.now = self.now.max(time);
-        self.accounts.get_mut(&key)?.is_ready = false;
+        self.accounts.get_mut(&key)?.place = None;
         Some(key)
+    }
+
+    /// Returns whether `key` had work.
+    fn remove(&mut self, key: K) -> bool {
+        let place = self.accounts.get_mut(&key).and_then(|it| it.place.take());
+        place.is_some_and(|place| self.ready.remove(&place).is_some())
     }
 
     fn charge(&mut self, key: K, cost: u64) {
@@ -81,7 +88,7 @@ impl<K: Copy + Eq + Hash> Shares<K> {
     }
 
     fn forget_idle(&mut self) {
-        self.accounts.retain(|_, it| it.is_ready || it.time > self.now - CREDIT as i64);
+        self.accounts.retain(|_, it| it.place.is_some() || it.time > self.now - CREDIT as i64);
     }
 }
 
@@ -112,6 +119,18 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
         flows[tier as usize].push(flow);
         tiers.push(tier);
         self.users.push(user);
+    }
+
+    /// Moves a flow to [`Tier::Busy`], if it waits in [`Tier::Modest`].
+    pub fn make_busy(&mut self, user: User, flow: F) {
+        let Some((tiers, flows)) = self.flows.get_mut(&user) else { return };
+        let modest = &mut flows[Tier::Modest as usize];
+        if modest.remove(flow) {
+            if modest.ready.is_empty() {
+                tiers.remove(Tier::Modest);
+            }
+            self.push(user, flow, Tier::Busy);
+        }
     }
 
     /// Removes the next flow. The caller must pass it to [`FairQueue::charge`] before the next call.

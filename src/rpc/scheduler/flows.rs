@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::Resource;
+use super::fair_queue::User;
 use super::job::{Class, Job};
 use crate::cpu_cache::prefetch;
 use crate::h2::StreamId;
@@ -16,6 +17,8 @@ pub struct Flow {
     jobs: BTreeMap<StreamId, Box<Job>>,
     /// `Some` while the scheduler has this flow in one of its lists.
     pub waits_for: Option<Resource>,
+    /// The user under which it was last listed, if that was in the tier of modest connections.
+    pub modest_user: Option<User>,
     /// The moving average of the apply cost of this flow's writes.
     applied_cost: Option<u32>,
 }

@@ -24,7 +24,7 @@ use super::reads::Read;
 use super::services::kv::decode::DecodedRequest;
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
-use fair_queue::{FairQueue, User};
+use fair_queue::{FairQueue, Tier, User};
 pub use job::Class;
 use job::{Job, JobMemory, Work};
 use streams::{Streams, StreamsId};
@@ -113,6 +113,8 @@ impl Scheduler {
             Some(_) => self.blocked.push((user, connection.id, class)),
             None => {
                 let tier = class.tier(connection.has_few_calls());
+                connection.flows.get_mut(class).modest_user =
+                    (tier == Tier::Modest).then_some(user);
                 self.queue(class).push(user, FlowId::Calls(connection.id, class), tier)
             }
         }
@@ -274,6 +276,11 @@ impl Core {
             self.identify(connection, caller.stream);
             self.scheduler.large_flows += usize::from(class == Class::LargeWrite);
             self.scheduler.list(connection, (connection.client.share(), class), None);
+        } else if !connection.has_few_calls()
+            && let Some(user) = connection.flows.get_mut(class).modest_user.take()
+        {
+            // An equal share among thousands of modest connections is too little for this one.
+            self.scheduler.queue(class).make_busy(user, FlowId::Calls(connection.id, class));
         }
     }
 

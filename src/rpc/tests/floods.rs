@@ -593,3 +593,14 @@ fn long_calls_of_closed_connections_leave_their_queues() {
     let core = &flood.fixture.server.core;
     assert!(core.maintenance.hashes.is_empty() && core.locks.searches.waiting.is_empty());
 }
+
+#[test]
+fn connection_whose_calls_pile_up_leaves_the_crowd_of_modest_ones() {
+    let mut flood = with_stalled_checkpoint(Node::is_choked);
+    for n in 2..402 {
+        flood.peers.push(flood.fixture.connect());
+        flood.call(n, PUT, &put("flood", vec![]));
+    }
+    (0..40).for_each(|_| flood.call(1, PUT, &put("a", vec![])));
+    assert!(flood.expect_turns_until(|it| it.open.iter().filter(|it| it.0 == 1).count() < 35) < 50);
+}
