@@ -35,6 +35,8 @@ pub struct Tls {
     clients: Arc<Transport>,
     peers: Arc<Transport>,
     handshakes: Handshakes,
+    /// Those with members are separate, so that no client can delay or abort them.
+    peer_handshakes: Handshakes,
     /// Buffer for received ciphertext, shared by all of this thread's connections.
     pub ciphertext: RefCell<Vec<u8>>,
     rejections: Arc<Mutex<Rejections>>,
@@ -45,13 +47,12 @@ impl Tls {
     /// one line that names the file.
     pub fn open(config: &Config, extensions: &Extensions) -> Result<Tls, String> {
         let secret = extensions.self_managed.as_ref().and_then(|it| it.secret_file.as_deref());
+        let timeout = Duration::from_millis(config.tls_handshake_timeout_ms);
         Ok(Tls {
             clients: Arc::new(Transport::open(Kind::Client, config, None)?),
             peers: Arc::new(Transport::open(Kind::Peer, config, secret)?),
-            handshakes: Handshakes::new(
-                Duration::from_millis(config.tls_handshake_timeout_ms),
-                HANDSHAKES_MAX,
-            ),
+            handshakes: Handshakes::new(timeout, HANDSHAKES_MAX),
+            peer_handshakes: Handshakes::new(timeout, HANDSHAKES_MAX),
             ciphertext: RefCell::default(),
             rejections: Arc::default(),
         })
@@ -82,8 +83,16 @@ impl Tls {
             (self.clients.clone(), self.peers.clone(), self.rejections.clone());
         let timeout = self.handshakes.timeout;
         move || {
-            let handshakes = Handshakes::new(timeout, HANDSHAKES_MAX / threads);
-            Tls { clients, peers, handshakes, ciphertext: RefCell::default(), rejections }
+            let [handshakes, peer_handshakes] =
+                [(); 2].map(|()| Handshakes::new(timeout, HANDSHAKES_MAX / threads));
+            Tls {
+                clients,
+                peers,
+                handshakes,
+                peer_handshakes,
+                ciphertext: RefCell::default(),
+                rejections,
+            }
         }
     }
 
@@ -129,18 +138,18 @@ impl Tls {
     pub async fn dial(&self, socket: &Socket, host: &str) -> Result<Session, String> {
         let session =
             Session::dial(self.peer_client_config(), host).map_err(|error| describe(&error))?;
-        self.handshakes.run(socket, session, false).await.map_err(|failed| failed.reason)
+        self.peer_handshakes.run(socket, session, false).await.map_err(|failed| failed.reason)
     }
 
     /// Runs the handshake on an accepted connection. If it fails, logs the reason and returns `None`.
     async fn accept_tls(&self, clock: Clock, socket: &Socket, kind: Kind) -> Option<Session> {
-        let transport = match kind {
-            Kind::Client => &self.clients,
-            Kind::Peer => &self.peers,
+        let (transport, handshakes) = match kind {
+            Kind::Client => (&self.clients, &self.handshakes),
+            Kind::Peer => (&self.peers, &self.peer_handshakes),
         };
         let session = transport.current().server.clone().map(Session::accept)?;
         let session = match session {
-            Ok(session) => self.handshakes.run(socket, session, transport.checks_addresses()).await,
+            Ok(session) => handshakes.run(socket, session, transport.checks_addresses()).await,
             Err(error) => Err(describe(&error).into()),
         };
         transport.count(session.is_ok());
