@@ -45,7 +45,11 @@ pub const FLUSH_ROUNDS_MAX: usize = 4;
 /// was tested.
 ///
 /// The async runtime glommio counts the wakers of each task in an `i16`, so no task may have one waker per connection.
-pub const CONNECTIONS_MAX: usize = 30_000;
+pub const CONNECTIONS_MAX: usize = 31_000;
+
+/// An eighth of the connections, but at most this many, are for the hosts with fewer than `MODEST_HOST_CONNECTIONS`.
+pub const CONNECTIONS_RESERVED_MAX: usize = 1_000;
+pub const MODEST_HOST_CONNECTIONS: usize = 64;
 
 /// Number of file descriptors that connections may not use, so that they remain for files, io_uring and listeners. etcd
 /// reserves the same number.

@@ -23,7 +23,7 @@ pub mod peers;
 use crate::member::serving::Serving;
 use crate::node::Node;
 use crate::node::io::Queue;
-use crate::rpc::{ListenerKind, Server};
+use crate::rpc::Server;
 use crate::shell::archive::{ArchiveThreads, Location};
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::disk::snapshot_disk::SnapshotDisk;
@@ -32,14 +32,14 @@ use crate::shell::limits::{
     CONNECTIONS_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN, LOG_FLUSH_TIMEOUT,
     WORKER_FDS,
 };
-use crate::shell::network::clients::{Clients, ListenerSettings};
-use crate::shell::network::socket::{Counted, Socket};
+use crate::shell::network::clients::Clients;
+use crate::shell::network::hosts::Hosts;
+use crate::shell::network::socket::Socket;
 use crate::shell::network::tls::Tls;
 use crate::shell::network::workers::IoWorkers;
 use crate::shell::runtime::clock::{Clock, unix_ms};
 use crate::shell::runtime::heap::Heap;
 use crate::shell::runtime::mailbox::Wakeup;
-use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::restart;
 use crate::shell::runtime::sleep::Alarm;
 use crate::shell::runtime::{self, Timer, uring};
@@ -66,6 +66,7 @@ pub struct Reactor {
     /// Lets other threads wake the event loop.
     wakeup: Wakeup,
     connections_max: usize,
+    hosts: Hosts,
     read_jobs: Cell<usize>,
     stopping: Cell<bool>,
 }
@@ -102,6 +103,7 @@ impl Reactor {
             archive: OnceCell::new(),
             wakeup,
             connections_max: usize::try_from(fds).unwrap_or(usize::MAX).clamp(1, CONNECTIONS_MAX),
+            hosts: Hosts::default(),
             read_jobs: Cell::new(0),
             stopping: Cell::new(false),
         }))
@@ -299,17 +301,6 @@ impl Reactor {
             tracing::error!(%error, "could not start again");
         }
         fatal::corruption(corruption)
-    }
-
-    /// Assigns an accepted client socket to the main thread or to an I/O worker.
-    pub fn accept(&self, stream: Stream, settings: ListenerSettings) -> std::io::Result<()> {
-        // Health probes and metrics must not queue behind an I/O worker's load.
-        if self.workers.is_empty() || settings.kind == ListenerKind::Metrics {
-            self.clients.accept(stream, settings, Counted::new());
-        } else {
-            self.workers.accept(stream.into_fd()?, settings);
-        }
-        Ok(())
     }
 
     /// Tells the server that the responses of this event-loop iteration were sent. The server may decide to delay the

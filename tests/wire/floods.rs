@@ -1,7 +1,7 @@
 //! Known HTTP/2 floods against a real server. The server closes the connection or stops reading from it, its memory
 //! stays bounded, and it keeps serving another client.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use ringd::proto::etcdserverpb as pb;
+use socket2::{Domain, Socket, Type};
 
 use crate::block_on;
 use crate::client::{Client, frame as message};
@@ -205,9 +206,10 @@ fn idle_connections_use_little_memory_and_do_not_block_others() {
     drop(idle);
 }
 
-#[test]
-fn lingering_rejected_connections_do_not_exhaust_file_descriptors() {
-    const LIMIT: usize = 500;
+/// The limit on file descriptors of [`start_with_few_descriptors`].
+const LIMIT: usize = 500;
+
+fn start_with_few_descriptors(flags: &[&str]) -> Server {
     let limited = |command: &mut Command| {
         let limit = || {
             let limit = libc::rlimit { rlim_cur: LIMIT as u64, rlim_max: LIMIT as u64 };
@@ -220,7 +222,41 @@ fn lingering_rejected_connections_do_not_exhaust_file_descriptors() {
         // SAFETY: between fork and exec there is one system call.
         unsafe { command.pre_exec(limit) };
     };
-    let server = Server::start_prepared("http", &[], Arc::new(limited));
+    Server::start_prepared("http", flags, Arc::new(limited))
+}
+
+#[test]
+fn host_that_leaks_connections_does_not_lock_others_out() {
+    for threads in ["--ringd-threads=1", "--ringd-threads=2"] {
+        let server = start_with_few_descriptors(&[threads]);
+        let connect_from = |host: u8| {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+            socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).expect("an address");
+            socket.connect(&server.client.into()).expect("a connection");
+            socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+            TcpStream::from(socket)
+        };
+        let is_served = |mut tcp: &TcpStream| {
+            let _ = tcp.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n");
+            let read = tcp.read(&mut [0; 1_024]).map_err(|it| it.kind());
+            assert_ne!(read, Err(ErrorKind::WouldBlock), "neither a response nor an end");
+            read.is_ok_and(|len| len > 0)
+        };
+        let mut leaked = Vec::from_iter((0..LIMIT).map(|_| connect_from(2)));
+        leaked.retain(|tcp| is_served(tcp));
+        assert!((290..320).contains(&leaked.len()), "{}", leaked.len());
+        assert!(is_served(&connect_from(3)));
+        leaked.truncate(200);
+        let until = Instant::now() + Duration::from_secs(30);
+        while !is_served(&connect_from(2)) {
+            assert!(Instant::now() < until, "closed connections still count");
+        }
+    }
+}
+
+#[test]
+fn lingering_rejected_connections_do_not_exhaust_file_descriptors() {
+    let server = start_with_few_descriptors(&[]);
     let descriptors = || {
         let listed = std::fs::read_dir(format!("/proc/{}/fd", server.pid()));
         listed.expect("a running process").count()

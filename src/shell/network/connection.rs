@@ -111,6 +111,7 @@ impl Connection {
             self.socket.send(&last);
         }
         self.socket.shutdown(Shutdown::Write);
+        self.socket.release_host();
         // The reference is weak, so the socket closes as soon as the reader sees the client's FIN.
         let connection = Rc::downgrade(self);
         runtime::spawn(async move {

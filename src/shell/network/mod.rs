@@ -5,6 +5,7 @@ pub mod clients;
 pub mod connection;
 pub mod default_host;
 pub mod dial;
+pub mod hosts;
 pub mod incoming_snapshot;
 pub mod listener;
 pub mod local_address;

@@ -3,6 +3,7 @@
 
 use crate::h2::IoVectors;
 use crate::shell::limits::{READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES};
+use crate::shell::network::hosts::HostGuard;
 use crate::shell::runtime::net::Stream;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -23,7 +24,7 @@ const SLICES: usize = 96;
 pub struct Socket {
     stream: RefCell<Stream>,
     fd: RawFd,
-    _counted: Counted,
+    counted: Counted,
 }
 
 /// A guard that adds one to the process's count of open sockets, and subtracts it again when dropped.
@@ -32,6 +33,8 @@ pub struct Counted {
     /// A clone of the `Arc` of the I/O worker thread that serves this socket, if any. The `Arc` holds no data: its
     /// reference count tells how many sockets the worker has.
     _load: Option<Arc<()>>,
+    /// Counts a client's connection for its host, until the server ends it.
+    host: RefCell<Option<HostGuard>>,
 }
 
 /// Number of open sockets in the process. It includes sockets of ended connections that stay open briefly to discard
@@ -47,13 +50,9 @@ pub enum Sent {
 }
 
 impl Counted {
-    pub fn new() -> Counted {
-        Counted::with(None)
-    }
-
-    pub fn with(load: impl Into<Option<Arc<()>>>) -> Counted {
+    pub fn new(load: Option<Arc<()>>, host: Option<HostGuard>) -> Counted {
         OPEN.fetch_add(1, Ordering::Relaxed);
-        Counted { _load: load.into() }
+        Counted { _load: load, host: RefCell::new(host) }
     }
 }
 
@@ -63,14 +62,37 @@ impl Drop for Counted {
     }
 }
 
+/// The remote address, or `None` for a Unix socket. IPv4-mapped IPv6 addresses are converted to IPv4.
+pub fn remote(socket: &impl AsRawFd) -> Option<SocketAddr> {
+    // Unlike `getpeername`, SO_PEERNAME also works after a reset. It fails if the length exceeds the address's
+    // size, so try both sizes.
+    let lengths = [size_of::<libc::sockaddr_in6>(), size_of::<libc::sockaddr_in>()];
+    let remote = lengths.into_iter().find_map(|bytes| {
+        // SAFETY: the storage is large enough for any address, and the call writes at most `length` bytes. The
+        // descriptor is open as long as `socket` lives.
+        let found = unsafe {
+            SockAddr::try_init(|storage, length| {
+                *length = bytes as libc::socklen_t;
+                let (level, option) = (libc::SOL_SOCKET, libc::SO_PEERNAME);
+                match libc::getsockopt(socket.as_raw_fd(), level, option, storage.cast(), length) {
+                    0 => Ok(()),
+                    _ => Err(io::Error::last_os_error()),
+                }
+            })
+        };
+        found.ok()?.1.as_socket()
+    })?;
+    Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))
+}
+
 impl Socket {
     pub fn new(stream: Stream) -> Socket {
-        Socket::counted(stream, Counted::new())
+        Socket::counted(stream, Counted::new(None, None))
     }
 
     pub fn counted(stream: Stream, counted: Counted) -> Socket {
         let fd = stream.as_raw_fd();
-        Socket { fd, stream: RefCell::new(stream), _counted: counted }
+        Socket { fd, stream: RefCell::new(stream), counted }
     }
 
     /// The number of open sockets in the process. Each uses a file descriptor.
@@ -78,27 +100,13 @@ impl Socket {
         OPEN.load(Ordering::Relaxed)
     }
 
-    /// The remote address, or `None` for a Unix socket. IPv4-mapped IPv6 addresses are converted to IPv4.
+    /// Stops counting the socket for its host, because it closes soon whatever the client does.
+    pub fn release_host(&self) {
+        self.counted.host.take();
+    }
+
     pub fn remote(&self) -> Option<SocketAddr> {
-        // Unlike `getpeername`, SO_PEERNAME also works after a reset. It fails if the length exceeds the address's
-        // size, so try both sizes.
-        let lengths = [size_of::<libc::sockaddr_in6>(), size_of::<libc::sockaddr_in>()];
-        let remote = lengths.into_iter().find_map(|bytes| {
-            // SAFETY: the storage is large enough for any address, and the call writes at most `length` bytes. The
-            // descriptor is open as long as `self` lives.
-            let found = unsafe {
-                SockAddr::try_init(|storage, length| {
-                    *length = bytes as libc::socklen_t;
-                    let (level, option) = (libc::SOL_SOCKET, libc::SO_PEERNAME);
-                    match libc::getsockopt(self.fd, level, option, storage.cast(), length) {
-                        0 => Ok(()),
-                        _ => Err(io::Error::last_os_error()),
-                    }
-                })
-            };
-            found.ok()?.1.as_socket()
-        })?;
-        Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))
+        remote(&self.fd)
     }
 
     /// Sends as much of `data` as possible without blocking.

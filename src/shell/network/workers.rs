@@ -7,6 +7,7 @@
 use crate::rpc::{IoWorker, Server, WorkerCommands, WorkerEvents};
 use crate::shell::limits::{CONNECTIONS_MAX, FINAL_FLUSH_TIMEOUT, MAILBOX_BATCHES_MAX};
 use crate::shell::network::clients::{Clients, ListenerSettings};
+use crate::shell::network::hosts::HostGuard;
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
 use crate::shell::runtime::clock::Clock;
@@ -88,12 +89,11 @@ impl IoWorkers {
         self.0.is_empty()
     }
 
-    pub fn accept(&self, socket: OwnedFd, settings: ListenerSettings) {
+    pub fn accept(&self, socket: OwnedFd, settings: ListenerSettings, host: Option<HostGuard>) {
         if let Some(shared) = self.0.iter().min_by_key(|shared| Arc::strong_count(&shared.load)) {
             // Count the socket now and not on the worker, so that a burst of accepts is spread and obeys the limit.
-            shared
-                .sockets
-                .send_with(|| Some((socket, settings, Counted::with(shared.load.clone()))));
+            let counted = Counted::new(Some(shared.load.clone()), host);
+            shared.sockets.send_with(|| Some((socket, settings, counted)));
         }
     }
 

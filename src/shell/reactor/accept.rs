@@ -1,13 +1,16 @@
 //! The accept loops. They run on the main thread and hand each new connection to the clients or the peers.
 
 use super::Reactor;
+use crate::rpc::ListenerKind;
 use crate::shell::fatal;
 use crate::shell::limits::{ACCEPT_RETRY, EARLY_ACCEPT_PAUSE};
 use crate::shell::network::clients::ListenerSettings;
 use crate::shell::network::listener::{Bound, Serves};
-use crate::shell::network::socket::Socket;
+use crate::shell::network::socket::{self, Counted, Socket};
 use crate::shell::runtime::{self, net};
 use std::rc::Rc;
+
+const WARNING_INTERVAL_MS: u64 = 10_000;
 
 /// Runs the accept loop of one listener forever. Dropping the future closes the socket.
 pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
@@ -16,7 +19,7 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
         Ok(listener) => listener,
         Err(error) => fatal::socket(&name, &error),
     };
-    let mut is_logged = false;
+    let (mut is_logged, mut next_warning_ms) = (false, 0);
     loop {
         // Peers are exempt from the limit, so that a flood of clients cannot cut this member off from its cluster.
         while serves != Serves::Peers && !reactor.has_room() {
@@ -33,7 +36,8 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
         let accepted = listener.accept().await.and_then(|stream| {
             match serves {
                 Serves::Rpc(kind) => {
-                    reactor.accept(stream, ListenerSettings { kind, is_tls, is_plain })?
+                    let settings = ListenerSettings { kind, is_tls, is_plain };
+                    accept_client(&reactor, stream, settings, &mut next_warning_ms)?
                 }
                 Serves::Peers if is_tls => accept_tls_peer(&reactor, stream),
                 Serves::Peers => reactor.peers().accept(&reactor, Socket::new(stream), None),
@@ -60,6 +64,39 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
             }
         }
     }
+}
+
+/// Assigns a client's socket to the main thread or to an I/O worker, or closes it.
+fn accept_client(
+    reactor: &Reactor,
+    stream: net::Stream,
+    settings: ListenerSettings,
+    next_warning_ms: &mut u64,
+) -> std::io::Result<()> {
+    // Health probes and metrics must not queue behind an I/O worker's load, nor fail because their host is greedy.
+    if settings.kind == ListenerKind::Metrics {
+        reactor.clients.accept(stream, settings, Counted::new(None, None));
+        return Ok(());
+    }
+    let host = socket::remote(&stream).map(|it| it.ip());
+    let guard = reactor.hosts.admit(host, reactor.connections_max());
+    if guard.is_none() {
+        // If the socket stayed in the listener's queue, it would hold up those of other hosts.
+        let now_ms = reactor.clock().now_ms();
+        if now_ms >= *next_warning_ms {
+            *next_warning_ms = now_ms + WARNING_INTERVAL_MS;
+            tracing::warn!(
+                client = host.map(tracing::field::display),
+                connections_max = reactor.connections_max(),
+                "the maximum number of connections is open for hosts with many; their new ones are closed"
+            );
+        }
+    } else if reactor.workers.is_empty() {
+        reactor.clients.accept(stream, settings, Counted::new(None, guard));
+    } else {
+        reactor.workers.accept(stream.into_fd()?, settings, guard);
+    }
+    Ok(())
 }
 
 /// Runs the handshake on a connection accepted by a TLS peer listener, then starts serving it.

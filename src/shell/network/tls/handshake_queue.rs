@@ -1,16 +1,13 @@
 //! Shares the TLS handshakes of one thread among the hosts that ask for them. No user is known before a handshake ends.
 
 use crate::shell::limits::{HANDSHAKE_SILENCE, HOST_HANDSHAKE_STEPS};
+use crate::shell::network::hosts::Host;
 use crate::shell::runtime::Semaphore;
 use crate::shell::runtime::notify::Notify;
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
-
-/// `None` stands for Unix sockets.
-type Host = Option<IpAddr>;
 
 #[derive(Clone, Copy)]
 pub enum Stage {
@@ -83,6 +80,7 @@ impl HandshakeQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::IpAddr;
 
     #[test]
     fn host_with_the_most_handshakes_loses_a_silent_one_or_else_its_newest() {
