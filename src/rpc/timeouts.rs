@@ -64,6 +64,7 @@ impl Core {
         self.lease.lists.retain(|caller| caller.waits(connections));
         self.maintenance.hashes.retain(|task| task.caller.waits(connections));
         self.maintenance.defragments.retain(|(caller, _)| caller.waits(connections));
+        self.kv.physical.retain(|(caller, _)| caller.waits(connections));
         let searching = self.locks.searches.expire(now_ms);
         late.extend(searching.into_iter().map(|caller| (caller, error::TIMEOUT)));
         for read in self.reads.expire(connections, now_ms) {
@@ -104,9 +105,9 @@ impl Core {
             self.fail_lock_call(connections, caller, why);
         } else if caller.is_clients_deadline {
             // The client has stopped waiting, so the stream is only reset.
-            self.metrics.handled(caller.method, Code::DeadlineExceeded);
             self.note_response(caller.method, caller.tag, caller.since_ms, None);
             if let Some(call) = connections.cancel(caller.connection, caller.stream) {
+                self.metrics.handled(caller.method, Code::DeadlineExceeded);
                 self.abandon(StreamKey::new(caller.connection, caller.stream), call);
             }
         } else {

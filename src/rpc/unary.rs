@@ -117,8 +117,10 @@ impl Core {
             && let Some(connection) = connections.get(caller.connection)
         {
             self.audit_refusal(connection, caller.stream, caller.method, &error);
-            self.metrics.handled(caller.method, error.code);
-            connections.reply(caller, Err(error));
+            let code = error.code;
+            if connections.reply(caller, Err(error)) {
+                self.metrics.handled(caller.method, code);
+            }
         }
     }
 
@@ -425,7 +427,6 @@ impl Core {
             false => result,
         };
         let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
-        self.metrics.handled(caller.method, code);
         let is_ok = code == Code::Ok;
         let took_ms = self.now_ms.saturating_sub(caller.since_ms);
         self.metrics.answered(caller.method, is_ok, took_ms);
@@ -450,7 +451,9 @@ impl Core {
         self.metrics.sent(caller.method, u64::from(is_ok));
         let sent_bytes = result.as_ref().ok().map(Message::body_len);
         self.note_response(caller.method, caller.tag, caller.since_ms, sent_bytes);
-        connections.reply(caller, result);
+        if connections.reply(caller, result) {
+            self.metrics.handled(caller.method, code);
+        }
     }
 }
 

@@ -13,7 +13,6 @@ use crate::apply::Reply;
 use crate::auth::jwt::Verified;
 use crate::auth::password::{Done, Op, PASSWORD_BYTES_MAX, Secret};
 use crate::auth::{self, Kind, encode_hash};
-use crate::grpc::Code;
 use crate::proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
     InternalAuthenticateRequest,
@@ -143,7 +142,6 @@ impl Server {
                 passwords.in_flight += 1;
                 return Some((number, op));
             }
-            self.core.metrics.handled(caller.method, Code::Canceled);
             passwords.waiting.remove(&number);
         }
         None
@@ -159,7 +157,7 @@ impl Server {
         };
         if !caller.waits(&mut self.connections) {
             // The call has ended. Setting its password now could overwrite a newer one.
-            return core.metrics.handled(caller.method, Code::Canceled);
+            return;
         }
         if !caller.is_clients_deadline {
             // `Passwords::push` suspended the request timeout. It starts again for the proposal.

@@ -579,22 +579,6 @@ fn time_to_live_waits_for_no_timer() {
 }
 
 #[test]
-fn long_calls_of_closed_connections_leave_their_queues() {
-    let mut flood = Flood::new(1);
-    flood.fill(3_000, 0);
-    for _ in 0..300 {
-        flood.call(0, "/v3electionpb.Election/Leader", &LeaderRequest { name: "key".into() });
-        flood.call(0, "/etcdserverpb.Maintenance/HashKV", &());
-    }
-    flood.turn();
-    flood.fixture.server.disconnect(flood.peers[0].id);
-    flood.fixture.now_ms += limits::DEADLINE_SCAN_MS;
-    flood.fixture.turn();
-    let core = &flood.fixture.server.core;
-    assert!(core.maintenance.hashes.is_empty() && core.locks.searches.waiting.is_empty());
-}
-
-#[test]
 fn connection_whose_calls_pile_up_leaves_the_crowd_of_modest_ones() {
     let mut flood = with_stalled_checkpoint(Node::is_choked);
     for n in 2..402 {

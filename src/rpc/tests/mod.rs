@@ -8,6 +8,7 @@ mod cold;
 mod connections;
 mod downgrade;
 mod early;
+mod ended_calls;
 mod fixture;
 mod flood;
 mod floods;

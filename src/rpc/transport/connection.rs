@@ -97,7 +97,7 @@ pub enum Call {
     /// The request message is still arriving.
     Open(OpenCall),
     /// A unary call that waits for its response.
-    Waiting,
+    Waiting(Method),
     Watch(WatchCall),
     KeepAlive(KeepAliveCall),
     RangeStream(Box<RangeStreamCall>),
@@ -142,7 +142,7 @@ impl Call {
     /// Whether no response headers were sent yet, so that an error can be sent as a trailers-only response.
     pub fn has_no_response(&self) -> bool {
         match self {
-            Call::Open(_) | Call::Waiting => true,
+            Call::Open(_) | Call::Waiting(_) => true,
             Call::LockOrElection(call) => !call.is_stream(),
             Call::RangeStream(call) => !call.has_started(),
             Call::Snapshot(call) => !call.has_started(),
@@ -163,8 +163,13 @@ impl Call {
             Call::HealthWatch => Some(Method::HealthWatch),
             Call::Reflection(call) => Some(call.method),
             Call::LockOrElection(call) => Some(call.method()),
-            Call::Waiting | Call::Plain(_) => None,
+            Call::Waiting(_) | Call::Plain(_) => None,
         }
+    }
+
+    /// The method under which the metrics count the end of the call. Whoever removes a call counts it, and nobody else.
+    pub fn counted_method(&self) -> Option<Method> {
+        if let Call::Waiting(method) = self { Some(*method) } else { self.method() }
     }
 
     /// Bytes of request headers that the call keeps in memory. Only plain HTTP requests keep their headers here.
@@ -194,7 +199,7 @@ impl Call {
             Call::Watch(call) => Some(&mut call.decoder),
             Call::KeepAlive(call) => Some(&mut call.decoder),
             Call::Reflection(call) => Some(&mut call.decoder),
-            Call::Waiting
+            Call::Waiting(_)
             | Call::RangeStream(_)
             | Call::LargeRange(_)
             | Call::Snapshot(_)
@@ -403,7 +408,7 @@ impl Connection {
     /// Sets the call state of a stream.
     pub fn put(&mut self, stream: StreamId, call: Call) {
         // `uncount` reverses these counts when the call is replaced or removed.
-        if matches!(call, Call::Waiting) {
+        if matches!(call, Call::Waiting(_)) {
             self.waiting.set(self.waiting.bytes() + limits::CALL_BYTES);
         }
         self.large_ranges += usize::from(matches!(call, Call::LargeRange(_)));
@@ -488,12 +493,12 @@ impl Connection {
     }
 
     /// Marks a unary call as waiting for its response.
-    pub fn wait(&mut self, stream: StreamId) {
+    pub fn wait(&mut self, stream: StreamId, method: Method) {
         // This is `put` for the usual case, without moving the large call.
         let Some(call) = self.calls.get_mut(&stream) else { return };
-        let Call::Open(open) = call else { return self.put(stream, Call::Waiting) };
+        let Call::Open(open) = call else { return self.put(stream, Call::Waiting(method)) };
         self.buffered_bytes -= open.decoder.counted();
-        *call = Call::Waiting;
+        *call = Call::Waiting(method);
         self.waiting.set(self.waiting.bytes() + limits::CALL_BYTES);
     }
 
@@ -528,7 +533,7 @@ impl Connection {
     }
 
     fn uncount(&mut self, call: &mut Call) {
-        if matches!(call, Call::Waiting) {
+        if matches!(call, Call::Waiting(_)) {
             self.waiting.set(self.waiting.bytes() - limits::CALL_BYTES);
         }
         self.large_ranges -= usize::from(matches!(call, Call::LargeRange(_)));
@@ -841,7 +846,8 @@ impl Connections {
         let Some(connection) = self.touch(caller.connection) else { return false };
         let mut stream = caller.stream;
         if mutants::is_on(Mutant::AnswerOnWrongStream) {
-            let waiting = connection.calls.iter().filter(|(_, call)| matches!(call, Call::Waiting));
+            let waiting =
+                connection.calls.iter().filter(|(_, call)| matches!(call, Call::Waiting(_)));
             stream = waiting.map(|(stream, _)| *stream).min().unwrap_or(stream);
         }
         // The call may have been cancelled, or have timed out, while its request was served.

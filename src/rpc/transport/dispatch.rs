@@ -61,10 +61,7 @@ impl Server {
             Event::Reset { stream, .. } => {
                 connection.forget_gateway(stream);
                 if let Some(call) = connection.forget(stream) {
-                    if let Some(method) = call.method() {
-                        self.core.metrics.handled(method, Code::Canceled);
-                    }
-                    self.core.abandon(StreamKey::new(id, stream), call);
+                    self.core.end_cancelled(StreamKey::new(id, stream), call);
                 }
             }
         }
@@ -115,7 +112,7 @@ impl Server {
                 http1::Event::Gone(stream) => {
                     connection.forget_gateway(stream);
                     if let Some(call) = connection.forget(stream) {
-                        self.core.abandon(StreamKey::new(id, stream), call);
+                        self.core.end_cancelled(StreamKey::new(id, stream), call);
                     }
                 }
             }
@@ -346,7 +343,7 @@ impl Server {
             // As in etcd, a watch continues after a half-close: most clients send all their requests at the start.
             Some(
                 Call::Watch(_)
-                | Call::Waiting
+                | Call::Waiting(_)
                 | Call::RangeStream(_)
                 | Call::LargeRange(_)
                 | Call::Snapshot(_)
@@ -389,7 +386,7 @@ impl Server {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.forget(stream) else { return };
         connection.finish_stream(stream, Ok(()));
-        if let Some(method) = call.method() {
+        if let Some(method) = call.counted_method() {
             self.core.metrics.handled(method, Code::Ok);
         }
         self.core.abandon(StreamKey::new(id, stream), call);
@@ -534,7 +531,7 @@ impl Core {
             }
             Method::Leader | Method::Observe => self.start_lock_call(connections, caller, message),
             _ if is_large && !method.is_lock_or_election() => {
-                connection.wait(stream);
+                connection.wait(stream, method);
                 return self.call_large(
                     connections,
                     caller,
@@ -545,7 +542,7 @@ impl Core {
                 );
             }
             _ => {
-                connection.wait(stream);
+                connection.wait(stream, method);
                 return self.call(connections, caller, message, decoded);
             }
         };
@@ -567,7 +564,7 @@ impl Core {
             self.audit_refusal(connection, stream, method, &error);
         }
         let Some(call) = connection.forget(stream) else { return };
-        if let Some(method) = call.method() {
+        if let Some(method) = call.counted_method() {
             self.metrics.handled(method, error.code);
         }
         if call.has_no_response() {
@@ -578,20 +575,28 @@ impl Core {
         self.abandon(StreamKey::new(id, stream), call);
     }
 
+    /// Counts and releases a call that its client has left.
+    pub(crate) fn end_cancelled(&mut self, key: StreamKey, call: Call) {
+        if let Some(method) = call.counted_method() {
+            self.metrics.handled(method, Code::Canceled);
+        }
+        self.abandon(key, call);
+    }
+
     /// Releases the resources of a call whose stream has ended.
     pub(crate) fn abandon(&mut self, key: StreamKey, call: Call) {
         if !self.auth.parked.is_empty() {
             self.auth.parked.remove(&key);
         }
         // Only these calls can have a pending proposal.
-        self.has_lost_callers |= matches!(call, Call::Waiting | Call::LockOrElection(_));
+        self.has_lost_callers |= matches!(call, Call::Waiting(_) | Call::LockOrElection(_));
         match call {
             Call::Watch(call) => self.end_watches(key, call),
             Call::LockOrElection(call) => self.abandon_lock_call(*call),
             // Remove it now: the list is short, and its entries count towards `BACKUPS_MAX`.
             Call::Snapshot(_) => self.maintenance.backups.retain(|other| *other != key),
             Call::Open(_)
-            | Call::Waiting
+            | Call::Waiting(_)
             | Call::RangeStream(_)
             | Call::LargeRange(_)
             | Call::HealthWatch

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::connection::{Protocol, StreamKey};
-use crate::grpc::Code;
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::traffic::client::Client;
@@ -144,10 +143,7 @@ impl Server {
     pub fn disconnect(&mut self, id: ConnId) {
         let Some(mut connection) = self.connections.remove(id) else { return };
         for (stream, call) in connection.calls.drain() {
-            if let Some(method) = call.method() {
-                self.core.metrics.handled(method, Code::Canceled);
-            }
-            self.core.abandon(StreamKey::new(id, stream), call);
+            self.core.end_cancelled(StreamKey::new(id, stream), call);
         }
     }
 }

@@ -78,6 +78,7 @@ impl Core {
             self.note_response(caller.method, caller.tag, caller.since_ms, None);
             self.audit_refusal(connection, caller.stream, caller.method, &error);
             connection.forget(caller.stream);
+            self.metrics.handled(caller.method, error.code);
             return connections.refuse(caller.connection, caller.stream, error);
         }
         call.auth_revision = self.auth_revision();

@@ -683,7 +683,7 @@ impl Core {
             && let Some(Call::LockOrElection(call)) = connection.forget(caller.stream)
         {
             // `Connections::reply` only responds on a stream that still has a call.
-            connection.put(caller.stream, Call::Waiting);
+            connection.put(caller.stream, Call::Waiting(caller.method));
             self.abandon_lock_call(*call);
         }
         result.map_err(|error| match error.code {
