@@ -125,6 +125,10 @@ impl LargeRange {
         self.stage == Stage::Writing
     }
 
+    pub(super) fn key_bytes(&self) -> usize {
+        self.request.key.len() + self.request.range_end.len()
+    }
+
     /// The memory of the sorted keys, and whether it may still grow.
     pub(super) fn sort_memory(&self) -> (usize, bool) {
         let bytes = self.rows.as_ref().map_or(0, Rows::memory_bytes);

@@ -159,6 +159,13 @@ impl Mvcc {
         self.compresses = is_on;
     }
 
+    /// Encodes less of each response at once while many `writes` wait. No write can pass another, but a deferred response
+    /// delays only its own client.
+    pub(crate) fn share_responses(&mut self, writes: usize) {
+        self.at_once_bytes = (response::BACKLOG_AT_ONCE_BYTES / writes.max(1))
+            .clamp(response::BYTES_AT_ONCE_MIN, response::BYTES_AT_ONCE_MAX);
+    }
+
     /// Sum of the hashes of all puts since startup, which members use to detect diverging state. Each hash covers the
     /// key, its metadata and the value's length.
     pub(crate) fn put_sum(&self) -> u64 {

@@ -202,8 +202,12 @@ impl<'a> Reader<'a> {
         let mut looked_at = 0;
         while scan.next()? {
             looked_at += 1;
-            messages.stored(scan.entry()?.revision)?.put(out, field)?;
-            if looked_at > bounds.keys || out.len() - start > bounds.bytes {
+            let entry = scan.entry()?;
+            let fits = entry.meta.value_len <= bounds.bytes as u64;
+            if fits {
+                messages.stored(entry.revision)?.put(out, field)?;
+            }
+            if !fits || looked_at > bounds.keys || out.len() - start > bounds.bytes {
                 out.truncate(start);
                 return Ok(false);
             }
@@ -221,6 +225,9 @@ impl<'a> Reader<'a> {
         let entry = Entry { prefix: key.prefix(), revision: version.revision, meta: version.meta };
         let (mut written, last) = (0, out.len());
         if query.filter.admits(&entry) {
+            if query.exceeds_bounds(entry.meta.value_len) {
+                return Ok(Found::over_budget());
+            }
             query.write(&self.messages(), &entry, out)?;
             written = 1;
             if out.len() - last > query.bounds.bytes {
@@ -249,6 +256,9 @@ impl<'a> Reader<'a> {
             if written == query.limit {
                 more = true;
                 break;
+            }
+            if query.exceeds_bounds(entry.meta.value_len) {
+                return Ok(Found::over_budget());
             }
             batch.add(query, &entry, out)?;
             if written == PAGE_SAMPLE_KEYS && query.limit <= KEYS_AT_ONCE_MAX {
@@ -306,6 +316,9 @@ impl<'a> Reader<'a> {
         rows.truncate(usize::try_from(query.limit).unwrap_or(usize::MAX));
         let (start, mut last) = (out.len(), out.len());
         for row in &rows {
+            if query.exceeds_bounds(row.stored.encoded_len() as u64) {
+                return Ok(Found::over_budget());
+            }
             last = out.len();
             row.write(query.values, out)?;
             if out.len() - start > query.bounds.bytes {
@@ -381,6 +394,12 @@ impl<'r> Query<'r> {
             field: KVS,
             bounds: UNBOUNDED,
         }
+    }
+
+    /// Whether one value alone exceeds the bounds. Copying it would be wasted.
+    #[inline]
+    fn exceeds_bounds(&self, value_len: u64) -> bool {
+        value_len > self.bounds.bytes as u64 && matches!(self.values, Values::Whole)
     }
 
     /// Appends one key-value pair to `out`.

@@ -9,6 +9,7 @@
 //! measured. Until then, one byte is reserved for it.
 
 use bytes::Bytes;
+use prost::Message;
 
 use super::compare::CompareProgress;
 use super::error::MvccError;
@@ -19,12 +20,18 @@ use super::range::{Bounds, COUNT, KEYS_AT_ONCE_MAX, MORE, UNBOUNDED};
 use super::reader::{Moment, Reader};
 use super::residency_probe::ResidencyProbe;
 use super::stored::Stored;
+use super::txn::operations;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 /// Maximum bytes of a response that are encoded in one call. A larger response, including that of a plain range
 /// request, is encoded later in steps.
 pub(super) const BYTES_AT_ONCE_MAX: usize = 1 << 20;
+/// The writes that wait to be applied share this many bytes for their responses, but each gets at least the second value.
+pub(super) const BACKLOG_AT_ONCE_BYTES: usize = 8 << 20;
+pub(super) const BYTES_AT_ONCE_MIN: usize = 16 << 10;
+/// The cost (`store::cost`) of trying a range and of deferring it.
+const DEFERRING_COST: u64 = 500;
 
 /// A response body under construction.
 #[derive(Debug)]
@@ -140,7 +147,7 @@ impl ResponseBuilder {
             return Ok(());
         }
         let range = LargeRange::new(request, reader)?;
-        self.defer(Keys { range, moment, has_tail: true, measured: None });
+        self.defer(reader, Keys { range, moment, has_tail: true, measured: None });
         Ok(())
     }
 
@@ -164,7 +171,7 @@ impl ResponseBuilder {
         let request =
             RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
         let range = LargeRange::of_field(field, &request, reader)?;
-        self.defer(Keys { range, moment, has_tail: false, measured: None });
+        self.defer(reader, Keys { range, moment, has_tail: false, measured: None });
         Ok(())
     }
 
@@ -196,7 +203,8 @@ impl ResponseBuilder {
         }
     }
 
-    fn defer(&mut self, keys: Keys) {
+    fn defer(&mut self, reader: &Reader<'_>, keys: Keys) {
+        reader.view.charge(DEFERRING_COST);
         self.gaps.push(Gap { at: self.bytes.len(), what: Deferred::Keys(Box::new(keys)) });
         // Once one part is deferred, all later parts can be deferred too.
         self.budget = Bounds { bytes: 0, keys: 0 };
@@ -204,10 +212,12 @@ impl ResponseBuilder {
 
     /// Returns the encoded response body. If any part was too large to encode at once, returns an empty body and a
     /// [`LargeResponse`] that produces the whole body in steps.
-    pub fn finish(self) -> (Vec<u8>, Option<Box<LargeResponse>>) {
+    pub fn finish(mut self) -> (Vec<u8>, Option<Box<LargeResponse>>) {
         if self.is_complete() {
             return (self.bytes, None);
         }
+        // An abandoned attempt has left its capacity.
+        self.bytes.shrink_to_fit();
         let large =
             LargeResponse { bytes: self.bytes, gaps: self.gaps, ..LargeResponse::default() };
         (Vec::new(), Some(Box::new(large)))
@@ -275,6 +285,21 @@ impl LargeResponse {
         }
     }
 
+    /// About the memory that the response takes until its end, without that of sorting.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        const RANGE_BYTES: usize = 3 * size_of::<Gap>() + size_of::<Keys>();
+        let of_gap = |gap: &Gap| match &gap.what {
+            Deferred::Keys(keys) => RANGE_BYTES + keys.range.key_bytes(),
+            _ => 0,
+        };
+        let of_request = |(txn, _): &(TxnRequest, _)| {
+            txn.encoded_len() + (txn.compare.len() + operations(txn).count()) * RANGE_BYTES
+        };
+        self.bytes.capacity()
+            + self.gaps.iter().map(of_gap).sum::<usize>()
+            + self.undecided.as_ref().map_or(0, of_request)
+    }
+
     /// The memory of the keys that are being sorted or written in their order, and whether it may still grow.
     pub(crate) fn sort_memory(&self) -> (usize, bool) {
         let mut ranges = self.gaps.iter().skip(self.gap).filter_map(|gap| match &gap.what {
@@ -317,7 +342,8 @@ impl LargeResponse {
             (self.bytes, self.gaps) = (builder.bytes, builder.gaps);
             self.undecided = None;
         }
-        let ranges = self.gaps.iter().filter(|gap| matches!(gap.what, Deferred::Keys(_))).count();
+        let mut ranges = self.gaps.iter().filter(|gap| matches!(gap.what, Deferred::Keys(_)));
+        let has_several_ranges = ranges.nth(1).is_some();
         while let Some(gap) = self.gaps.get_mut(self.gap) {
             match &mut gap.what {
                 Deferred::Keys(keys) => {
@@ -326,7 +352,7 @@ impl LargeResponse {
                     };
                     keys.measured = Some(measured);
                     // Keep the rows of only one sorted range at a time, or a transaction could multiply their memory.
-                    if ranges > 1 {
+                    if has_several_ranges {
                         keys.range.drop_sorted_rows();
                     }
                     self.gap += 1;

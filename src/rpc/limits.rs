@@ -138,13 +138,18 @@ pub const KEY_CHECK_COST: u64 = 150;
 pub const RANGE_AT_ONCE_BYTES: usize = 1 << 20;
 
 /// Maximum number of large responses, such as those of Range calls, that the server produces step by step at the same
-/// time. At the limit, a read with a large response is rejected. Each of these responses buffers up to
-/// [`STREAM_OUTPUT_MAX_BYTES`].
+/// time. At the limit, a read with a large response is rejected if its connection has [`CONNECTION_LARGE_RANGES`]. Each of
+/// these responses buffers up to [`STREAM_OUTPUT_MAX_BYTES`].
 pub const LARGE_RANGES_MAX: usize = 4_096;
 /// While this many responses are produced step by step, a connection that has [`CONNECTION_LARGE_RANGES`] of them reads
 /// no further range. Chosen so that a few turns advance all of them.
 pub const LARGE_RANGES_SOFT: usize = 128;
 pub const CONNECTION_LARGE_RANGES: usize = 2;
+/// While these responses take more memory than this, without their unsent output, all calls of the connections with more than
+/// an equal share wait. That share is at least the second value. Each response counts at least as much as the third.
+pub const LARGE_RESPONSES_BYTES_MAX: usize = 16 << 20;
+pub const LARGE_RESPONSES_SHARE_MIN_BYTES: usize = 64 * LARGE_RESPONSE_BYTES;
+pub const LARGE_RESPONSE_BYTES: usize = 4 << 10;
 
 /// The memory of all lists that are being sorted. Sorted ones that are not read have the same limit, and one more list for
 /// each connection.

@@ -232,6 +232,8 @@ impl Server {
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
+        let responses = budget.client_share(limits::LARGE_RESPONSES_BYTES_MAX);
+        self.connections.large_responses.set_limit(responses);
         if budget.is_tight() {
             self.evict();
         }

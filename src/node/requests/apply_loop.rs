@@ -25,6 +25,7 @@ impl Node {
         let (mut is_changed, mut requests) = (false, None);
         // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
         self.applier.mvcc.set_compression(self.may_compress());
+        self.applier.mvcc.share_responses(open);
         let dated_to = self.date_commits();
         let is_held = self.waits_for_checkpoint();
         while !is_changed

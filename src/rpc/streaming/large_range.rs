@@ -16,7 +16,7 @@ use crate::mvcc::{LargeResponse, MvccError, Reader};
 use crate::rpc::encode::Header;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
-use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
+use crate::rpc::transport::connection::{Call, Caller, Connection, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
 pub struct LargeRangeCall {
@@ -25,6 +25,8 @@ pub struct LargeRangeCall {
     stall_timeout: StallTimeout,
     /// The call is read-only, so its client may safely retry it.
     is_read: bool,
+    /// The estimated memory of the call, without its unsent output.
+    pub bytes: usize,
 }
 
 struct RangeProducer {
@@ -43,7 +45,10 @@ impl Core {
         caller: Caller,
         begin: impl FnOnce(&Reader<'_>) -> Result<LargeResponse, MvccError>,
     ) {
-        if self.scheduler.streams.large_ranges() >= limits::LARGE_RANGES_MAX {
+        let has_some = |it: &mut Connection| it.large_ranges >= limits::CONNECTION_LARGE_RANGES;
+        if self.scheduler.streams.large_ranges() >= limits::LARGE_RANGES_MAX
+            && connections.get(caller.connection).is_some_and(has_some)
+        {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         match begin(&self.client_reader()) {
@@ -74,13 +79,14 @@ impl Core {
         if connection.forget(caller.stream).is_none() {
             return;
         }
+        let bytes = limits::LARGE_RESPONSE_BYTES + answer.memory_bytes();
         let streamed = StreamedResponse::new(
             RangeProducer { answer, header, is_measured: false },
             Some(self.pin()),
         );
         let streamed = if is_read { streamed.client_read() } else { streamed };
         let stall_timeout = StallTimeout::new(caller, self.now_ms);
-        let call = LargeRangeCall { streamed, caller, stall_timeout, is_read };
+        let call = LargeRangeCall { streamed, caller, stall_timeout, is_read, bytes };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
         self.scheduler.add_stream(connection, caller.stream);
     }

@@ -1,6 +1,7 @@
 //! Tests of the request layer without sockets or disks: input and output are bytes, and log writes become durable when
 //! a test says so.
 
+mod amplified;
 mod bounds;
 mod bursts;
 mod clients;

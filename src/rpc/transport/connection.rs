@@ -278,6 +278,8 @@ pub struct Connection {
     waiting: Share,
     /// The memory of the unanswered lease renewals, also those of ended streams.
     pub(crate) renewals: Share,
+    /// The memory of the responses that are produced step by step, without their unsent output.
+    pub(crate) large_responses: Share,
     /// The memory of the open streams and the watchers, as last counted.
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
@@ -411,7 +413,10 @@ impl Connection {
         if matches!(call, Call::Waiting(_)) {
             self.waiting.set(self.waiting.bytes() + limits::CALL_BYTES);
         }
-        self.large_ranges += usize::from(matches!(call, Call::LargeRange(_)));
+        if let Call::LargeRange(call) = &call {
+            self.large_ranges += 1;
+            self.large_responses.set(self.large_responses.bytes() + call.bytes);
+        }
         self.buffered_bytes += call.header_bytes();
         self.key_bytes += call.key_bytes();
         if let Some(mut before) = self.calls.insert(stream, call) {
@@ -536,7 +541,10 @@ impl Connection {
         if matches!(call, Call::Waiting(_)) {
             self.waiting.set(self.waiting.bytes() - limits::CALL_BYTES);
         }
-        self.large_ranges -= usize::from(matches!(call, Call::LargeRange(_)));
+        if let Call::LargeRange(call) = call {
+            self.large_ranges -= 1;
+            self.large_responses.set(self.large_responses.bytes() - call.bytes);
+        }
         self.buffered_bytes -= call.decoder().map_or(0, |decoder| decoder.counted());
         self.buffered_bytes -= call.header_bytes();
         self.key_bytes -= call.key_bytes();
@@ -652,6 +660,7 @@ pub struct Connections {
     pub(super) aborted: Vec<ConnId>,
     pub unary_calls: Total,
     pub renewals: Total,
+    pub large_responses: Total,
 }
 
 impl Connections {
@@ -677,6 +686,7 @@ impl Connections {
             waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
             renewals: self.renewals.share(),
+            large_responses: self.large_responses.share(),
             key_bytes: 0,
             grants: (0, 0),
             needs_leader: BTreeSet::new(),

@@ -12,7 +12,10 @@ use crate::rpc::transport::connection::{ConnId, Connection};
 
 impl Connection {
     fn held_bytes(&self) -> usize {
-        self.output.bytes() + self.buffered_bytes + self.flows.bytes()
+        self.output.bytes()
+            + self.large_responses.bytes()
+            + self.buffered_bytes
+            + self.flows.bytes()
     }
 }
 

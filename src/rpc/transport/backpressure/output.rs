@@ -48,6 +48,11 @@ impl Connection {
     /// short responses, so a client that reads its lists slowly can still write.
     #[inline]
     pub(crate) fn is_full_for(&mut self, class: Class) -> bool {
+        if self.large_responses.bytes() > limits::LARGE_RESPONSES_SHARE_MIN_BYTES
+            && self.large_responses.is_beyond_fair_share()
+        {
+            return true;
+        }
         let (queued, limits) = self.output();
         match class {
             Class::Scan => queued >= limits.scan,

@@ -1,0 +1,63 @@
+//! Writes whose responses, or whose decoded requests, are far larger than their messages.
+
+use super::flood::{Flood, RANGE, TXN, get, op, put};
+use crate::node::MemoryBudget;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use crate::rpc::limits;
+
+fn txn(success: Vec<RequestOp>) -> TxnRequest {
+    TxnRequest { success, ..Default::default() }
+}
+
+fn list() -> RangeRequest {
+    RangeRequest { range_end: "key0".into(), ..get("key/") }
+}
+
+fn put_and_read(read: RangeRequest) -> TxnRequest {
+    txn(vec![op(Request::RequestPut(put("b", vec![1]))), op(Request::RequestRange(read))])
+}
+
+#[test]
+fn large_responses_of_a_burst_of_writes_do_not_hold_up_the_log() {
+    for read in [get("key/0"), list(), RangeRequest { sort_order: 2, ..list() }] {
+        let mut flood = Flood::new(2);
+        flood.fill(1, 900_000);
+        (0..300).for_each(|_| flood.call(0, TXN, &put_and_read(read.clone())));
+        flood.expect_modest_client_passes(1);
+        let held = flood.fixture.server.connections.large_responses.bytes();
+        assert!((1..300 * 8_000).contains(&held), "{held}");
+    }
+}
+
+#[test]
+fn calls_wait_while_their_connection_has_too_many_unread_responses_of_writes() {
+    let mut flood = Flood::new(2);
+    flood.fill(2, 600_000);
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 30, used_bytes: 0 });
+    let write = put_and_read(list());
+    for _ in 0..60 {
+        (0..100).for_each(|_| flood.call(0, TXN, &write));
+        (0..3).for_each(|_| flood.turn());
+    }
+    let held = flood.fixture.server.connections.large_responses.bytes();
+    assert!((15 << 20..18 << 20).contains(&held), "{held}");
+    flood.expect_modest_client_passes(1);
+}
+
+#[test]
+fn large_list_is_not_refused_because_other_clients_have_many_large_responses() {
+    let mut flood = Flood::new(81);
+    flood.fill(2, 600_000);
+    let write = put_and_read(list());
+    for n in 0..80 {
+        (0..64).for_each(|_| flood.call(n, TXN, &write));
+        (0..3).for_each(|_| flood.turn());
+    }
+    let count = |it: &Flood| it.fixture.server.core.scheduler.streams.large_ranges();
+    flood.expect_turns_until(|it| count(it) >= limits::LARGE_RANGES_MAX);
+    let before = count(&flood);
+    flood.call(80, RANGE, &list());
+    (0..3).for_each(|_| flood.turn());
+    assert!(count(&flood) > before);
+}
