@@ -14,6 +14,7 @@ mod range;
 mod txn;
 
 pub use range::prefix_end;
+pub(crate) use txn::decode_txn_up_to;
 pub use txn::{Malformed, TXN_DEPTH_MAX, decode_txn};
 
 /// Messages of the KV, Watch, Lease, Cluster, Maintenance and Auth services, and the payload of log entries

@@ -26,20 +26,37 @@ impl From<DecodeError> for Malformed {
 
 /// Decodes a `TxnRequest`. Keys and values in the result share the memory of `message` instead of being copied.
 pub fn decode_txn(message: Bytes) -> Result<TxnRequest, Malformed> {
-    let mut txn = TxnRequest::default();
-    merge_txn(&mut txn, message, TXN_DEPTH_MAX)?;
-    Ok(txn)
+    decode_txn_up_to(message, usize::MAX)?.map(|(txn, _)| txn).ok_or(Malformed)
 }
 
-fn merge_txn(txn: &mut TxnRequest, mut rest: Bytes, depth: usize) -> Result<(), Malformed> {
+/// Like [`decode_txn`], and also returns the number of compares and operations. Stops with `None` at `parts_max` of them,
+/// because each takes far more time and memory than its bytes.
+pub(crate) fn decode_txn_up_to(
+    message: Bytes,
+    parts_max: usize,
+) -> Result<Option<(TxnRequest, usize)>, Malformed> {
+    let (mut txn, mut parts_left) = (TxnRequest::default(), parts_max);
+    match merge_txn(&mut txn, message, TXN_DEPTH_MAX, &mut parts_left) {
+        _ if parts_left == 0 => Ok(None),
+        result => result.map(|()| Some((txn, parts_max - parts_left))),
+    }
+}
+
+fn merge_txn(
+    txn: &mut TxnRequest,
+    mut rest: Bytes,
+    depth: usize,
+    parts_left: &mut usize,
+) -> Result<(), Malformed> {
     // The bound protects the stack here and in all later code that recurses over the transaction.
     let depth = depth.checked_sub(1).ok_or(Malformed)?;
     while rest.has_remaining() {
-        match take_field(&mut rest, 3)? {
-            Some((1, compare)) => txn.compare.push(Compare::decode(compare)?),
-            Some((2, op)) => txn.success.push(decode_op(op, depth)?),
-            Some((_, op)) => txn.failure.push(decode_op(op, depth)?),
-            None => {}
+        let Some((field, part)) = take_field(&mut rest, 3)? else { continue };
+        *parts_left = parts_left.checked_sub(1).ok_or(Malformed)?;
+        match field {
+            1 => txn.compare.push(Compare::decode(part)?),
+            2 => txn.success.push(decode_op(part, depth, parts_left)?),
+            _ => txn.failure.push(decode_op(part, depth, parts_left)?),
         }
     }
     Ok(())
@@ -47,7 +64,11 @@ fn merge_txn(txn: &mut TxnRequest, mut rest: Bytes, depth: usize) -> Result<(), 
 
 /// Decodes a `RequestOp`. If the input sets its oneof more than once, protobuf's rules apply: a second value of the
 /// same variant is merged into the first, and a value of another variant replaces the first.
-fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
+fn decode_op(
+    mut rest: Bytes,
+    depth: usize,
+    parts_left: &mut usize,
+) -> Result<RequestOp, Malformed> {
     let mut request = None;
     while rest.has_remaining() {
         let Some((field, inner)) = take_field(&mut rest, 4)? else { continue };
@@ -55,7 +76,7 @@ fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
             (1, Some(Request::RequestRange(range))) => range.merge(inner)?,
             (2, Some(Request::RequestPut(put))) => put.merge(inner)?,
             (3, Some(Request::RequestDeleteRange(delete))) => delete.merge(inner)?,
-            (4, Some(Request::RequestTxn(txn))) => merge_txn(txn, inner, depth)?,
+            (4, Some(Request::RequestTxn(txn))) => merge_txn(txn, inner, depth, parts_left)?,
             (1, _) => request = Some(Request::RequestRange(RangeRequest::decode(inner)?)),
             (2, _) => request = Some(Request::RequestPut(PutRequest::decode(inner)?)),
             (3, _) => {
@@ -63,7 +84,7 @@ fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
             }
             _ => {
                 let mut txn = TxnRequest::default();
-                merge_txn(&mut txn, inner, depth)?;
+                merge_txn(&mut txn, inner, depth, parts_left)?;
                 request = Some(Request::RequestTxn(txn));
             }
         }

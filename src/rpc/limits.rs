@@ -66,6 +66,11 @@ pub const QUANTUM_COST: u64 = 500_000;
 pub const WRITE_WINDOW_COST: u64 = 9_000_000;
 /// The assumed cost of a write that may be expensive, until one of its flow has been applied.
 pub const UNKNOWN_WRITE_COST: u64 = 250_000;
+/// The cost of decoding and validating one compare or operation of a transaction. Applying it costs at least twice as much.
+pub const TXN_PART_COST: u64 = 250;
+/// A transaction with this many of them is not decoded on arrival, but waits as a large write. With the default limit on
+/// operations, only nested ones can have so many, and each takes at least two bytes.
+pub const TXN_PARTS_ON_ARRIVAL_MAX: usize = crate::node::LARGE_REQUEST_BYTES / 2 + 1;
 
 /// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to
 /// be served, and request headers. A call that exceeds the limit is rejected. Clients of large requests are slowed by

@@ -54,7 +54,9 @@ impl Class {
     ) -> Option<Class> {
         Some(match (method, decoded.map(|it| (&it.request, it.is_cheap))) {
             (_, Some((Ok(ValidRequest::Write(_)), true))) => Class::Write,
-            (_, Some((Ok(ValidRequest::Write(_)), false))) => Class::CostlyWrite,
+            (_, Some((Ok(ValidRequest::Write(_) | ValidRequest::LongTxn), _))) => {
+                Class::CostlyWrite
+            }
             (_, Some((Ok(_), _))) | (Method::HealthCheck, _) => return None,
             (Method::LeaseGrant, _) => Class::Write,
             (Method::LeaseRevoke | Method::Compact, _) => Class::CostlyWrite,

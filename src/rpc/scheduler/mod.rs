@@ -229,13 +229,18 @@ impl Core {
         class: Class,
         mut caller: Caller,
         message: Bytes,
-        decoded: Option<DecodedRequest>,
+        mut decoded: Option<DecodedRequest>,
     ) -> u64 {
         if !class.is_write() {
             return self.measure(|core| core.serve(connections, caller, message, decoded));
         }
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
+        if let Some(decoded) = decoded.as_mut().filter(|it| it.is_long_txn()) {
+            *decoded = DecodedRequest::of_long_txn(message.clone(), self.options.max_txn_ops);
+            let least = u64::from(decoded.parts) * 3 * limits::TXN_PART_COST;
+            caller.cost = caller.cost.max(least.min(limits::WRITE_WINDOW_COST) as u32);
+        }
         if class != Class::Write {
             // The estimate of a new flow is far too high for a write of a few keys.
             let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);

@@ -18,6 +18,13 @@ fn put_and_read(read: RangeRequest) -> TxnRequest {
     txn(vec![op(Request::RequestPut(put("b", vec![1]))), op(Request::RequestRange(read))])
 }
 
+/// Reads a key 64,000 times.
+fn nested_reads() -> TxnRequest {
+    let nest = |request: Request| txn(vec![op(request); 40]);
+    let inner = Request::RequestTxn(nest(Request::RequestRange(get("a"))));
+    nest(Request::RequestTxn(nest(inner)))
+}
+
 #[test]
 fn large_responses_of_a_burst_of_writes_do_not_hold_up_the_log() {
     for read in [get("key/0"), list(), RangeRequest { sort_order: 2, ..list() }] {
@@ -60,4 +67,33 @@ fn large_list_is_not_refused_because_other_clients_have_many_large_responses() {
     flood.call(80, RANGE, &list());
     (0..3).for_each(|_| flood.turn());
     assert!(count(&flood) > before);
+}
+
+#[test]
+fn transactions_of_many_operations_are_decoded_and_proposed_one_at_a_time() {
+    let mut flood = Flood::new(2);
+    (0..4).for_each(|_| flood.call(0, TXN, &nested_reads()));
+    assert!(flood.fixture.server.core.proposals.is_empty());
+    flood.turn();
+    assert_eq!(flood.fixture.server.core.proposals.len(), 1);
+
+    let invalid = txn(vec![RequestOp::default(); 5_000]);
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    let streams = [(); 4].map(|()| peers[0].call(&mut fixture, TXN, &invalid));
+    peers[0].take(&mut fixture);
+    assert_eq!(peers[0].status(streams[0]).0, None);
+    fixture.settle();
+    peers[0].take(&mut fixture);
+    assert_eq!(peers[0].status(streams[3]).1, "etcdserver: too many operations in txn request");
+}
+
+#[test]
+fn decoded_operations_count_towards_the_input_of_a_turn() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    let invalid = txn(vec![RequestOp::default(); 1_000]);
+    let is_stopped = |_: &usize| {
+        peers[0].call(&mut fixture, TXN, &invalid);
+        !fixture.server.wants_read(peers[0].id)
+    };
+    assert!((0..100).find(is_stopped).is_some());
 }

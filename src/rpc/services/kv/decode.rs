@@ -5,12 +5,16 @@ use bytes::Bytes;
 use super::validate::{self, cost};
 use crate::apply::envelope::Kind;
 use crate::mvcc::is_read_only;
-use crate::proto::decode_txn;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
+use crate::proto::{decode_txn, decode_txn_up_to};
 use crate::rpc::encode::decode;
 use crate::rpc::error::{self, RpcError};
+use crate::rpc::limits;
 use crate::rpc::method::Method;
 use crate::rpc::scheduler::job;
+
+/// The shortest valid compare or operation is an empty nested transaction.
+const VALID_PART_BYTES_MIN: usize = 4;
 
 pub struct DecodedRequest {
     /// Estimated bytes that the request adds to the store, for the storage quota check. It is set even for an invalid
@@ -18,6 +22,8 @@ pub struct DecodedRequest {
     pub cost: u64,
     /// Whether it is a write whose size limits its cost.
     pub is_cheap: bool,
+    /// The compares and operations of a transaction that were decoded.
+    pub parts: u32,
     pub request: Result<ValidRequest, RpcError>,
 }
 
@@ -27,6 +33,8 @@ pub enum ValidRequest {
     Write(Kind),
     Range(RangeRequest),
     ReadOnly(TxnRequest),
+    /// A transaction with too many parts to be decoded on arrival. See [`DecodedRequest::of_long_txn`].
+    LongTxn,
 }
 
 impl DecodedRequest {
@@ -46,17 +54,44 @@ impl DecodedRequest {
             }),
             Method::Range => decode(message)
                 .and_then(|range| validate::range(&range).map(|()| ValidRequest::Range(range))),
-            _ => txn_of(message).and_then(|txn| {
-                (cost, is_cheap) = (cost::txn(&txn), job::is_cheap(&txn));
-                validate::txn(&txn, txn_ops_max)?;
-                Ok(if is_read_only(&txn) {
-                    ValidRequest::ReadOnly(txn)
-                } else {
-                    ValidRequest::Write(Kind::Txn)
-                })
-            }),
+            _ => {
+                let limit = (limits::TXN_PARTS_ON_ARRIVAL_MAX, Ok(ValidRequest::LongTxn));
+                return DecodedRequest::of_txn(message, txn_ops_max, limit);
+            }
         };
-        DecodedRequest { cost, is_cheap, request }
+        DecodedRequest { cost, is_cheap, parts: 0, request }
+    }
+
+    /// Decodes and validates a [`ValidRequest::LongTxn`], when the scheduler has chosen it.
+    pub fn of_long_txn(message: Bytes, txn_ops_max: usize) -> DecodedRequest {
+        let parts_max = limits::TXN_PARTS_ON_ARRIVAL_MAX + message.len() / VALID_PART_BYTES_MIN;
+        DecodedRequest::of_txn(message, txn_ops_max, (parts_max, Err(error::TOO_MANY_OPS)))
+    }
+
+    /// The request is `at_limit` if the transaction has `parts_max` parts or more.
+    fn of_txn(
+        message: Bytes,
+        txn_ops_max: usize,
+        (parts_max, at_limit): (usize, Result<ValidRequest, RpcError>),
+    ) -> DecodedRequest {
+        let parts_max = parts_max.min(u32::MAX as usize);
+        let (mut cost, mut is_cheap, mut parts) = (0, false, parts_max.min(message.len()));
+        let request = match decode_txn_up_to(message, parts_max) {
+            Err(_) => Err(error::MALFORMED_MESSAGE),
+            Ok(None) => at_limit,
+            Ok(Some((txn, count))) => {
+                (cost, is_cheap, parts) = (cost::txn(&txn), job::is_cheap(&txn), count);
+                validate::txn(&txn, txn_ops_max).map(|()| match is_read_only(&txn) {
+                    true => ValidRequest::ReadOnly(txn),
+                    false => ValidRequest::Write(Kind::Txn),
+                })
+            }
+        };
+        DecodedRequest { cost, is_cheap, parts: parts as u32, request }
+    }
+
+    pub fn is_long_txn(&self) -> bool {
+        matches!(self.request, Ok(ValidRequest::LongTxn))
     }
 }
 

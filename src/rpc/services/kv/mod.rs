@@ -13,7 +13,6 @@ use crate::apply::ApplyError;
 use crate::apply::envelope::Kind;
 use crate::mvcc::{LargeResponse, MvccError, is_serializable};
 use crate::proto::etcdserverpb::{AlarmType, CompactionRequest, RangeRequest, TxnRequest};
-use crate::rpc::Core;
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
@@ -21,6 +20,7 @@ use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::rpc::unary::{AfterApply, UnaryResult, apply_error, attempt};
+use crate::rpc::{Core, limits};
 use decode::{DecodedRequest, ValidRequest, txn_of};
 
 /// The state of the KV service.
@@ -38,11 +38,14 @@ pub(crate) struct Service {
 }
 
 impl Core {
-    /// Returns `None` unless `method` is Put, DeleteRange, Range or Txn.
+    /// Decodes a request on arrival, unless an I/O worker has. Returns `None` unless `method` is Put, DeleteRange, Range or Txn.
     #[inline]
-    pub(crate) fn decode_kv(&self, method: Method, message: &Bytes) -> Option<DecodedRequest> {
+    pub(crate) fn decode_kv(&mut self, method: Method, message: &Bytes) -> Option<DecodedRequest> {
         let is_kv = DecodedRequest::METHODS.contains(&method);
-        is_kv.then(|| DecodedRequest::of(method, message.clone(), self.options.max_txn_ops))
+        let decoded =
+            is_kv.then(|| DecodedRequest::of(method, message.clone(), self.options.max_txn_ops))?;
+        self.scheduler.received += u64::from(decoded.parts) * limits::TXN_PART_COST;
+        Some(decoded)
     }
 
     /// Handles a Put, DeleteRange, Range or Txn: proposes a write, and runs or queues a read.
@@ -71,6 +74,7 @@ impl Core {
                 UnaryResult::Txn(request)
             }
             ValidRequest::ReadOnly(request) => self.read_later(Read::Txn(caller, request)),
+            ValidRequest::LongTxn => unreachable!("the scheduler decodes it when it starts"),
         }
     }
 

@@ -323,7 +323,10 @@ impl Core {
         }
         // Do not overtake complete requests that already wait. If the socket was held, a cancellation may still be
         // unread. A request past its deadline is queued only to be ended.
-        let must_wait = was_held || is_overdue || self.scheduler.has_large_writes();
+        let must_wait = was_held
+            || is_overdue
+            || self.scheduler.has_large_writes()
+            || decoded.as_ref().is_some_and(DecodedRequest::is_long_txn);
         if !must_wait
             && self.node.has_room_for(message.len())
             && self.may_start(connections, caller.connection, Class::LargeWrite)
