@@ -26,6 +26,9 @@ pub const APPLY_COST_MAX: u64 = 3_000_000;
 pub(super) const APPLY_SLICES: Slices =
     Slices { compared_keys: 10_000, weight_min: 256, cost: APPLY_COST_MAX };
 
+/// The waiting entries are searched at most this often, for renewals that can pass them.
+pub(super) const EARLY_RENEWALS_MS: u64 = 20;
+
 /// Bytes of dirty pages at which log replay at startup begins a store checkpoint. At 1.5 times this value, replay waits
 /// for the disk. The value equals a running server's lowest checkpoint threshold. It is kept that low because the
 /// entries that wait for replay may take as much memory again, or more.

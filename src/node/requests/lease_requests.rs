@@ -22,7 +22,9 @@ use prost::Message;
 use crate::apply::Notice;
 use crate::apply::envelope::{self, Kind};
 use crate::lease::LeaseId;
-use crate::node::limits::{LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS};
+use crate::node::limits::{
+    EARLY_RENEWALS_MS, LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS,
+};
 use crate::node::message::PeerMessage;
 use crate::node::{Node, Output};
 use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
@@ -93,8 +95,9 @@ pub(in crate::node) struct LeaseRequests {
     /// The last term in which this member, as a new leader, restored the leases' remaining TTLs from lease checkpoints
     /// (TTLs that earlier leaders saved in the log).
     resumed_term: Term,
-    /// The last read that [`Node::renew_during_long_entry`] has seen.
+    /// The last read that [`Node::renew_before_backlog`] has seen, and the time of its next search.
     examined_read: u64,
+    next_examination_ms: u64,
     next_scan_ms: u64,
     responses: Vec<(u64, LeaseResponse)>,
 }
@@ -289,10 +292,13 @@ impl Node {
     }
 
     /// Serves confirmed renewals although their read index is not applied, unless an entry before it may change their lease.
-    /// Otherwise one long entry would let the leases of other clients expire.
-    pub(super) fn renew_during_long_entry(&mut self) {
+    /// Otherwise one long entry, or many short ones, would let the leases of other clients expire.
+    pub(super) fn renew_before_backlog(&mut self) {
+        if self.now_ms < self.requests.leases.next_examination_ms {
+            return;
+        }
         let (confirming, reads) = (&mut self.requests.leases.confirming, &self.requests.reads);
-        // Only the reads of this turn are new. The renewals of earlier ones are served, or must wait.
+        // The renewals of the reads that were examined are served, or must wait.
         let first = self.requests.leases.examined_read + 1;
         let new =
             BTreeSet::from_iter(reads.iter().rev().map(|it| it.0).take_while(|id| *id >= first));
@@ -302,6 +308,7 @@ impl Node {
         if confirmed.peek().is_none() || !self.raft.is_leader() {
             return;
         }
+        self.requests.leases.next_examination_ms = self.now_ms + EARLY_RENEWALS_MS;
         let changed = BTreeSet::from_iter(
             self.raft.unapplied().flat_map(|it| envelope::changed_leases(&it.data)),
         );

@@ -28,8 +28,8 @@ impl Node {
                 output.reads.push(read);
             }
         }
-        if self.requests.entry_cost > 0 {
-            self.renew_during_long_entry();
+        if !self.requests.reads.is_empty() {
+            self.renew_before_backlog();
         }
     }
 

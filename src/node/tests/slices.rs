@@ -5,7 +5,9 @@ use super::leases::{grant, lease_response};
 use super::*;
 use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, RequestOp, TxnRequest};
+use crate::proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseRevokeRequest, RangeRequest, RequestOp, TxnRequest,
+};
 
 /// Each turn deletes a leaf or two.
 const SMALL: Slices = Slices { cost: 50_000, ..APPLY_SLICES };
@@ -103,4 +105,23 @@ fn other_leases_are_renewed_during_a_long_revocation() {
     assert_eq!(lease_response(&mut net, follower, revoked), LeaseResponse::Renewed { ttl_s: 0 });
     net.settle();
     net.common_digest();
+}
+
+#[test]
+fn leases_are_renewed_during_a_backlog_of_short_entries() {
+    let mut net = Net::of(3);
+    let (leader, follower) = (net.leader(), net.follower());
+    grant(&mut net, leader, 1, 60);
+    let id = propose_keys(net.node(leader), 4_000, 0);
+    net.until("the keys", |net| net.outcome(leader, id).is_some());
+    let (key, range_end) = ("k".into(), "l".into());
+    let list = RangeRequest { key, range_end, min_mod_revision: 1 << 40, ..Default::default() };
+    let success = vec![RequestOp { request: Some(Request::RequestRange(list)) }];
+    let txn = TxnRequest { success, ..Default::default() }.encode_to_vec();
+    net.node(leader).options.pending_max = 2_000;
+    (0..1_000).for_each(|_| _ = net.node(leader).propose(Kind::Txn, &txn).unwrap());
+    net.until("a backlog", |net| net.node(leader).unapplied() > 900);
+    let renewal = net.node(follower).renew_lease(LeaseId(1));
+    assert_eq!(lease_response(&mut net, follower, renewal), LeaseResponse::Renewed { ttl_s: 60 });
+    assert!(net.node(leader).unapplied() > 500);
 }
