@@ -17,6 +17,9 @@ use crate::store::Store;
 /// that the user may access, the check steps over this many keys one by one, and then seeks to the range's end. A seek
 /// costs more than a few steps. Lower in tests, which have few keys.
 const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
+/// The cost (`store::cost`) of merging one permission into those of a user, and of encoding a byte of users or roles.
+const VISIT_COST: u64 = 200;
+const ENCODED_BYTE_COST: u64 = 4;
 
 pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
     let mut auth = Auth::default();
@@ -136,13 +139,17 @@ impl Applier {
         request: &auth::Request,
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
+        let before = self.auth.visited();
         let result = self.auth.apply(request, self.applied_index, now_ms);
+        let bytes = result.as_ref().map_or(0, Vec::len) as u64;
+        self.store.charge((self.auth.visited() - before) * VISIT_COST + bytes * ENCODED_BYTE_COST);
         // `Auth` changes only its memory. Storing its records here puts them into the transaction of the applied index.
         for record in self.auth.take_records() {
             assert!(result.is_ok(), "a request that fails changes nothing");
             let key = [state::AUTH, &record.key].concat();
             match record.value {
                 Some(value) => {
+                    self.store.charge(value.len() as u64 * ENCODED_BYTE_COST);
                     self.store.put(state::META, &key, &value, false).map_err(MvccError::from)?;
                 }
                 None => {

@@ -341,7 +341,10 @@ impl Auth {
                 same.perm_type = given.perm_type;
             }
             _ => {
-                granted.push(given.clone());
+                // A slice would keep the whole message with the entry alive.
+                let [key, range_end] =
+                    [&given.key, &given.range_end].map(|it| Bytes::copy_from_slice(it));
+                granted.push(authpb::Permission { key, range_end, ..*given });
                 // The sort must be stable, so that permissions with the same start key stay in the order of their
                 // grants.
                 granted.sort_by(|one, other| one.key.cmp(&other.key));
@@ -372,7 +375,8 @@ impl Auth {
     }
 
     /// Returns the names of the users who have `role`.
-    fn holders(&self, role: &str) -> Vec<String> {
+    fn holders(&mut self, role: &str) -> Vec<String> {
+        self.visited += self.users.len() as u64;
         let holders = self.users.iter().filter(|(_, user)| user.has_role(role));
         holders.map(|(name, _)| name.clone()).collect()
     }

@@ -93,6 +93,8 @@ pub struct Auth {
     roles: BTreeMap<String, authpb::Role>,
     pub tokens: Tokens,
     records: Vec<Record>,
+    /// The users and permissions that changes have visited.
+    visited: u64,
 }
 
 impl Default for Auth {
@@ -104,6 +106,7 @@ impl Default for Auth {
             roles: BTreeMap::new(),
             tokens: Tokens::default(),
             records: Vec::new(),
+            visited: 0,
         }
     }
 }
@@ -161,6 +164,10 @@ impl Auth {
     /// Returns the records changed since the last call, for the caller to persist.
     pub fn take_records(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.records)
+    }
+
+    pub(crate) fn visited(&self) -> u64 {
+        self.visited
     }
 
     /// Returns the root identity, which the cluster uses for its internal requests. `None` while auth is disabled.
@@ -262,7 +269,8 @@ impl Auth {
         let Some(user) = self.users.get_mut(name) else { return };
         // The root role can be granted without a record, so a role may be missing.
         let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
-        user.permissions = Permissions::of(roles.flat_map(|role| &role.key_permission));
+        let permissions = roles.flat_map(|role| &role.key_permission);
+        user.permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
     }
 }
 

@@ -62,6 +62,10 @@ impl Class {
             (Method::LeaseRevoke | Method::Compact, _) => Class::CostlyWrite,
             _ if method.is_lock_or_election() && bytes <= LARGE_REQUEST_BYTES => Class::Write,
             _ if method.is_lock_or_election() => Class::CostlyWrite,
+            // A login first waits for its password to be checked.
+            (Method::Authenticate, _) => Class::Other,
+            // Even those that only read are entries, whose cost grows with the roles.
+            _ if method.describe().service == "etcdserverpb.Auth" => Class::CostlyWrite,
             _ => Class::Other,
         })
     }

@@ -207,7 +207,7 @@ impl Core {
             || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.node.is_choked();
         let is_held = match class {
             Class::CostlyWrite => is_throttled(),
-            // Some of these calls write, such as those that change users.
+            // Some of these calls write, such as those that change members.
             Class::Other => self.node.is_overrun(),
             Class::LargeWrite => {
                 let first = connection.flows.get(class).first();

@@ -1,9 +1,13 @@
-//! Writes whose responses, or whose decoded requests, are far larger than their messages.
+//! Calls that take far more work or memory than their messages suggest.
 
-use super::flood::{Flood, RANGE, TXN, get, op, put};
+use super::flood::{Flood, PUT, RANGE, TXN, get, op, put};
 use crate::node::MemoryBudget;
+use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use crate::proto::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, RangeRequest,
+    RequestOp, TxnRequest,
+};
 use crate::rpc::limits;
 
 fn txn(success: Vec<RequestOp>) -> TxnRequest {
@@ -96,4 +100,23 @@ fn decoded_operations_count_towards_the_input_of_a_turn() {
         !fixture.server.wants_read(peers[0].id)
     };
     assert!((0..100).find(is_stopped).is_some());
+}
+
+#[test]
+fn calls_on_a_large_role_do_not_hold_up_the_log() {
+    const GRANT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
+    let grant = |n: usize| {
+        let perm = Permission { key: format!("{n:1000}").into(), ..Default::default() };
+        AuthRoleGrantPermissionRequest { name: "r".into(), perm: Some(perm) }
+    };
+    let mut flood = Flood::new(2);
+    flood.time(0, "/etcdserverpb.Auth/RoleAdd", &AuthRoleAddRequest { name: "r".into() });
+    (0..60).for_each(|n| _ = flood.time(0, GRANT, &grant(n)));
+    let before = flood.fixture.server.node().applier.store.cost();
+    let get = AuthRoleGetRequest { role: "r".into() };
+    flood.time(0, "/etcdserverpb.Auth/RoleGet", &get);
+    assert!(flood.fixture.server.node().applier.store.cost() - before > 60_000);
+    (0..1_000).for_each(|_| flood.call(0, GRANT, &grant(0)));
+    (0..1_000).for_each(|_| flood.call(0, "/etcdserverpb.Auth/RoleGet", &get));
+    flood.expect_modest_client_passes(1);
 }
