@@ -8,6 +8,7 @@ use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
+use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::limits;
 
 fn txn(success: Vec<RequestOp>) -> TxnRequest {
@@ -119,4 +120,24 @@ fn calls_on_a_large_role_do_not_hold_up_the_log() {
     (0..1_000).for_each(|_| flood.call(0, GRANT, &grant(0)));
     (0..1_000).for_each(|_| flood.call(0, "/etcdserverpb.Auth/RoleGet", &get));
     flood.expect_modest_client_passes(1);
+}
+
+#[test]
+fn observers_are_refused_before_long_keys_fill_the_memory() {
+    let observe = LeaderRequest { name: "key".into() };
+    let start = |key: &str| {
+        let mut flood = Flood::new(2);
+        flood.time(0, PUT, &put(key, vec![1]));
+        let budget = MemoryBudget { limit_bytes: 10_000_000, used_bytes: 6_000_000 };
+        flood.fixture.server.set_memory_budget(budget);
+        let Flood { mut fixture, mut peers, .. } = flood;
+        for _ in 0..100 {
+            peers[1].call(&mut fixture, "/v3electionpb.Election/Observe", &observe);
+        }
+        (0..20).for_each(|_| fixture.turn());
+        fixture.server.core.locks.count
+    };
+    assert_eq!(start("key/1"), 100);
+    let count = start(&format!("key/{:20000}", ""));
+    assert!((20..26).contains(&count), "{count}");
 }

@@ -63,7 +63,7 @@ enum Goal {
     Proclaim { value: Bytes },
     Resign,
     Leader,
-    Observe { announced: Bytes },
+    Observe { announced: Box<[u8]> },
 }
 
 /// Says what a Raft proposal of a lock or election call does, such as granting a lease or creating the call's key. A
@@ -218,7 +218,7 @@ impl Core {
             _ => {
                 let request: LeaderRequest = decode(message)?;
                 let goal = match caller.method {
-                    Method::Observe => Goal::Observe { announced: Bytes::new() },
+                    Method::Observe => Goal::Observe { announced: Box::default() },
                     _ => Goal::Leader,
                 };
                 call(goal, below(&request.name), -1, Bytes::new())
@@ -401,6 +401,9 @@ impl Core {
         if with_lock_call(connections, caller, |call| call.write.is_made()) == Some(false) {
             return self.rewrite_lock_key(connections, caller, Some(key));
         }
+        if !self.admits_watched_key(connections, caller, &key) {
+            return self.fail_lock_call(connections, caller, error::TOO_MANY_REQUESTS);
+        }
         let range = KeyRange::new(key, Bytes::new());
         // Start right after the revision that was searched, so that a deletion since then is not missed.
         let watcher = self.lock_watcher(caller, range, revision + 1);
@@ -459,6 +462,28 @@ impl Core {
             prev_kv: false,
             fragment: false,
         }
+    }
+
+    /// Counts the copies of another client's `key` that the call will keep, if that is far longer than its own names.
+    fn admits_watched_key(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        key: &[u8],
+    ) -> bool {
+        let counted = with_lock_call(connections, caller, |call| call.bytes);
+        let more = counted.map_or(0, |bytes| (2 * key.len()).saturating_sub(bytes));
+        let Some(connection) =
+            connections.get(caller.connection).filter(|_| more > limits::CALL_BYTES)
+        else {
+            return true;
+        };
+        if !self.admits_lasting(connection, more) {
+            return false;
+        }
+        connection.key_bytes += more;
+        with_lock_call(connections, caller, |call| call.bytes += more);
+        true
     }
 
     /// Creates the watcher through which a lock or election call waits for key changes, and cancels the call's previous
@@ -553,6 +578,15 @@ impl Core {
         header: &Header,
         found: Option<KeyValue>,
     ) {
+        if found.as_ref().is_some_and(|kv| !self.admits_watched_key(connections, caller, &kv.key)) {
+            // Not the silent end of other failures: the client would observe again at once.
+            return self.fail(
+                connections,
+                caller.connection,
+                caller.stream,
+                error::TOO_MANY_REQUESTS,
+            );
+        }
         let next = header.revision + 1;
         let watcher = match &found {
             Some(kv) => {
@@ -569,7 +603,7 @@ impl Core {
         self.set_lock_watcher(connections, caller, watcher);
         with_lock_call(connections, caller, |call| {
             if let Goal::Observe { announced } = &mut call.goal {
-                *announced = found.as_ref().map_or_else(Bytes::new, |kv| kv.key.clone());
+                *announced = found.as_ref().map(|kv| kv.key[..].into()).unwrap_or_default();
             }
         });
         if let Some(kv) = found
@@ -639,7 +673,7 @@ impl Core {
                 self.start_lock_search(connections, caller);
                 continue;
             };
-            let mut leads = announced.clone();
+            let leads = announced.clone();
             if events.is_empty() {
                 // The watcher's revision was compacted.
                 self.observe_next_leader(connections, caller);
@@ -647,7 +681,7 @@ impl Core {
             for event in events {
                 let is_put = event.r#type == EventType::Put as i32;
                 let Some(kv) = event.kv else { continue };
-                if !leads.is_empty() && kv.key != leads {
+                if !leads.is_empty() && kv.key != *leads {
                     continue;
                 }
                 if !is_put {
@@ -656,7 +690,6 @@ impl Core {
                 }
                 // There was no leader, so the first key that is put wins. `observe` narrows the watch to that key.
                 if leads.is_empty() {
-                    leads = kv.key.clone();
                     let header = self.header(kv.mod_revision);
                     self.observe(connections, caller, &header, Some(kv));
                     break;
