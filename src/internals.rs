@@ -60,9 +60,18 @@ pub fn slice_all_writes(node: &mut Node, cost: u64, spill_bytes: u64) {
     node.set_spill_bytes(spill_bytes);
 }
 
-/// Makes a follower drop appends while this many bytes wait to be written or applied.
-pub fn limit_backlog(node: &mut Node, bytes: u64) {
-    node.limit_backlog(bytes);
+/// Makes a follower drop appends while `bytes` wait to be written or applied, and makes entries wait for a checkpoint while
+/// `hold_bytes` are dirty.
+pub fn limit_backlog(node: &mut Node, bytes: u64, hold_bytes: u64) {
+    node.limit_backlog(bytes, hold_bytes);
+}
+
+/// Whether the member drops appends, and whether its committed entries wait for a checkpoint.
+pub fn falls_behind(node: &Node) -> [bool; 2] {
+    [
+        node.is_full() && !node.raft().is_leader(),
+        node.waits_for_checkpoint() && node.unapplied() > 0,
+    ]
 }
 
 /// The estimated nanoseconds of work on the member's store, and on responses from it.

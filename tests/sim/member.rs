@@ -380,7 +380,7 @@ impl Member {
         if let Some((cost, spill_bytes)) = self.params.slices {
             ringd::internals::slice_all_writes(&mut node, cost, spill_bytes);
             // Slices build up a backlog, so these runs also have followers that are full.
-            ringd::internals::limit_backlog(&mut node, 16 << 10);
+            ringd::internals::limit_backlog(&mut node, 16 << 10, 128 << 10);
         }
         self.kept_index = self.kept_index.max(node.raft().commit_index().0);
         (self.has_data, self.facts.id) = (true, metadata.member_id);

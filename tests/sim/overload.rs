@@ -44,6 +44,14 @@ impl World {
             cost <= TURN_COST_MAX,
             format_args!("a turn of member {id} costs {cost}"),
         );
+        let states = ringd::internals::falls_behind(self.process(id).server.node());
+        for (what, is_so) in
+            ["turns of full followers", "turns with held entries"].into_iter().zip(states)
+        {
+            if is_so {
+                self.count(what);
+            }
+        }
         if self.params.is_overloaded {
             self.process(id).paused_until_us = self.now_us + cost / 1_000;
         }

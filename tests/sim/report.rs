@@ -109,6 +109,8 @@ impl Report {
             "requests cancelled",
             "requests timed out",
             "runs with compressed values",
+            "turns of full followers",
+            "turns with held entries",
             "upgrades",
             "watches compacted",
             "watches resumed",

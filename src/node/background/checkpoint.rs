@@ -246,10 +246,11 @@ impl CheckpointPolicy {
 
     /// Whether committed entries must wait for the running checkpoint. The pages that readers keep do not count, because
     /// no client may stop the member. On a full disk, the next entry may be the one that frees space.
-    pub fn holds_entries(&self, store: &Store) -> bool {
+    pub fn holds_entries(&self, store: &Store, hold_bytes: Option<u64>) -> bool {
         store.checkpoint_running()
             && !store.is_short_of_space()
-            && store.dirty_bytes() > self.total(store) + 2 * OVERRUN_BYTES
+            && store.dirty_bytes()
+                > hold_bytes.unwrap_or_else(|| self.total(store) + 2 * OVERRUN_BYTES)
     }
 
     /// Returns how many more bytes of store pages may get dirty before client writes have to wait for the disk.

@@ -17,6 +17,8 @@ pub(super) struct FlowControl {
     choked_until_ms: u64,
     /// Only the simulator uses a value other than [`FOLLOWER_BACKLOG_BYTES_MAX`].
     backlog_bytes_max: u64,
+    /// Only the simulator sets this lower limit on the dirty pages at which entries are held.
+    hold_bytes: Option<u64>,
 }
 
 impl Default for FlowControl {
@@ -25,6 +27,7 @@ impl Default for FlowControl {
             next_notice_ms: 0,
             choked_until_ms: 0,
             backlog_bytes_max: FOLLOWER_BACKLOG_BYTES_MAX,
+            hold_bytes: None,
         }
     }
 }
@@ -54,21 +57,22 @@ impl Node {
     }
 
     /// Whether the committed entries wait, because applying them would change too many pages.
-    pub(in crate::node) fn waits_for_checkpoint(&self) -> bool {
+    pub(crate) fn waits_for_checkpoint(&self) -> bool {
         let store = &self.applier.store;
         // A suspended entry has its own limit. The backup cannot upload acknowledged writes before they are applied.
-        self.background.checkpoint.holds_entries(store)
+        self.background.checkpoint.holds_entries(store, self.cluster.flow.hold_bytes)
             && !store.is_suspended()
             && !self.leads_backup()
     }
 
     #[cfg(feature = "internals")]
-    pub(crate) fn limit_backlog(&mut self, bytes: u64) {
+    pub(crate) fn limit_backlog(&mut self, bytes: u64, hold_bytes: u64) {
         self.cluster.flow.backlog_bytes_max = bytes;
+        self.cluster.flow.hold_bytes = Some(hold_bytes);
     }
 
     /// Whether this follower drops the leader's appends, as if they were lost. Both backlogs shrink without new entries.
-    pub(in crate::node) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         let bytes_max = self.memory_budget().share(self.cluster.flow.backlog_bytes_max) as usize;
         self.log.writer.pending_bytes() > bytes_max
             || (self.requests.backlog.bytes() > bytes_max && !self.is_store_final())
