@@ -34,7 +34,7 @@ pub(super) struct CompareProgress {
 
 impl Reader<'_> {
     /// Whether all compares hold at the current revision. True for an empty list.
-    pub(super) fn all_hold(&self, compares: &[Compare]) -> Result<bool, MvccError> {
+    pub(crate) fn all_hold(&self, compares: &[Compare]) -> Result<bool, MvccError> {
         let mut steps = u64::MAX;
         let result = self.hold_from(compares, &mut CompareProgress::default(), &mut steps)?;
         // With an unlimited budget the result is never `None`.

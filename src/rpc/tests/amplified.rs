@@ -1,14 +1,14 @@
 //! Calls that take far more work or memory than their messages suggest.
 
-use super::flood::{Flood, PUT, RANGE, TXN, get, op, put};
+use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
 use crate::node::MemoryBudget;
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, RangeRequest,
-    RequestOp, TxnRequest,
+    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, LeaseGrantRequest,
+    RangeRequest, RequestOp, TxnRequest,
 };
-use crate::proto::v3electionpb::LeaderRequest;
+use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::rpc::limits;
 
 fn txn(success: Vec<RequestOp>) -> TxnRequest {
@@ -105,19 +105,19 @@ fn decoded_operations_count_towards_the_input_of_a_turn() {
 
 #[test]
 fn calls_on_a_large_role_do_not_hold_up_the_log() {
-    const GRANT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
+    const PERMIT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
     let grant = |n: usize| {
         let perm = Permission { key: format!("{n:1000}").into(), ..Default::default() };
         AuthRoleGrantPermissionRequest { name: "r".into(), perm: Some(perm) }
     };
     let mut flood = Flood::new(2);
     flood.time(0, "/etcdserverpb.Auth/RoleAdd", &AuthRoleAddRequest { name: "r".into() });
-    (0..60).for_each(|n| _ = flood.time(0, GRANT, &grant(n)));
+    (0..60).for_each(|n| _ = flood.time(0, PERMIT, &grant(n)));
     let before = flood.fixture.server.node().applier.store.cost();
     let get = AuthRoleGetRequest { role: "r".into() };
     flood.time(0, "/etcdserverpb.Auth/RoleGet", &get);
     assert!(flood.fixture.server.node().applier.store.cost() - before > 60_000);
-    (0..1_000).for_each(|_| flood.call(0, GRANT, &grant(0)));
+    (0..1_000).for_each(|_| flood.call(0, PERMIT, &grant(0)));
     (0..1_000).for_each(|_| flood.call(0, "/etcdserverpb.Auth/RoleGet", &get));
     flood.expect_modest_client_passes(1);
 }
@@ -140,4 +140,15 @@ fn observers_are_refused_before_long_keys_fill_the_memory() {
     assert_eq!(start("key/1"), 100);
     let count = start(&format!("key/{:20000}", ""));
     assert!((20..26).contains(&count), "{count}");
+}
+
+#[test]
+fn burst_of_campaigns_of_a_large_leader_makes_no_long_turn() {
+    let mut flood = Flood::new(1);
+    flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 1_000 });
+    let campaign = CampaignRequest { name: "key".into(), lease: 1, value: vec![1; 900_000].into() };
+    flood.time(0, "/v3electionpb.Election/Campaign", &campaign);
+    let again = CampaignRequest { value: "new".into(), ..campaign };
+    (0..600).for_each(|_| flood.call(0, "/v3electionpb.Election/Campaign", &again));
+    flood.finish();
 }

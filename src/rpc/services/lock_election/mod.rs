@@ -283,15 +283,19 @@ impl Core {
                 Goal::Unlock | Goal::Leader | Goal::Observe { .. } => return None,
             };
             call.key = Bytes::from([&call.prefix, hex(call.lease).as_bytes()].concat());
-            let get = RangeRequest { key: call.key.clone(), ..RangeRequest::default() };
+            let get =
+                RangeRequest { key: call.key.clone(), keys_only: true, ..RangeRequest::default() };
             // Include the key in the response, so that it can be cleaned up if the call has ended by then.
-            let named = range(RangeRequest { keys_only: true, ..get.clone() });
+            let named = range(get);
             // The key exists already if the client has asked before with the same lease. It then keeps its place in
             // line.
             let txn = TxnRequest {
                 compare: vec![created_at(&call.key, 0)],
-                success: [call.put(value), named].into_iter().chain(owner.clone()).collect(),
-                failure: [range(get)].into_iter().chain(owner).collect(),
+                success: [call.put(value), named.clone()]
+                    .into_iter()
+                    .chain(owner.clone())
+                    .collect(),
+                failure: [named].into_iter().chain(owner).collect(),
             };
             Some((Step::Acquired, txn))
         });

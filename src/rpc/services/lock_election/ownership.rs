@@ -68,9 +68,6 @@ pub struct OwnWrite {
     /// Whether the call was already first in line for the lock or election when it proposed its last write to its key.
     /// If so, the call can succeed without writing the key again.
     is_final: bool,
-    /// Whether a Campaign call found that its key already existed, with a value other than the one that the call wants
-    /// to set.
-    has_old_value: bool,
 }
 
 impl OwnWrite {
@@ -121,11 +118,9 @@ impl Core {
         let is_open = with_lock_call(connections, caller, |call| {
             call.header = header;
             call.revision = own.create_revision;
-            let has_old_value =
-                matches!(&call.goal, Goal::Campaign { value, .. } if *value != own.value);
             call.write = match txn.succeeded {
                 true => OwnWrite { revision, needs_cleanup: true, ..OwnWrite::default() },
-                false => OwnWrite { has_old_value, ..OwnWrite::default() },
+                false => OwnWrite::default(),
             };
         });
         match is_open {
@@ -198,7 +193,7 @@ impl Core {
                 // The three cases of rule 4.
                 let is_safe = write.is_final
                     || own.mod_revision == write.revision
-                    || (self.is_kept(&own) && !write.has_old_value);
+                    || (self.is_kept(&own) && self.has_wanted_value(connections, caller));
                 if !is_safe {
                     return self.rewrite_lock_key(connections, caller, None);
                 }
@@ -223,6 +218,21 @@ impl Core {
     fn is_kept(&self, own: &KeyValue) -> bool {
         self.locks.kept.0.contains(&(own.mod_revision as u64))
             || mutants::is_on(Mutant::CleanupUndoesAcquisition)
+    }
+
+    /// Whether the key of a Campaign call has the call's value. A compare reads no more than that value's length.
+    fn has_wanted_value(&self, connections: &mut Connections, caller: Caller) -> bool {
+        let wanted = with_lock_call(connections, caller, |call| match &call.goal {
+            Goal::Campaign { value, .. } => Some(Compare {
+                target: CompareTarget::Value as i32,
+                target_union: Some(TargetUnion::Value(value.clone())),
+                ..created_at(&call.key, 0)
+            }),
+            _ => None,
+        });
+        let reader = self.node.applier.mvcc.reader(self.node.applier.store.view());
+        // After a read error, the call writes its value again.
+        wanted.flatten().is_none_or(|it| reader.all_hold(&[it]).unwrap_or(false))
     }
 
     /// Reads a key from the applied state, without its value.
