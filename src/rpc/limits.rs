@@ -66,7 +66,7 @@ pub const QUANTUM_COST: u64 = 500_000;
 pub const WRITE_WINDOW_COST: u64 = 9_000_000;
 /// The assumed cost of a write that may be expensive, until one of its flow has been applied.
 pub const UNKNOWN_WRITE_COST: u64 = 250_000;
-/// The cost of decoding and validating one compare or operation of a transaction. Applying it costs at least twice as much.
+/// The cost of decoding and validating one compare or operation of a transaction. Applying it costs at least three times as much.
 pub const TXN_PART_COST: u64 = 250;
 /// A transaction with this many of them is not decoded on arrival, but waits as a large write. With the default limit on
 /// operations, only nested ones can have so many, and each takes at least two bytes.

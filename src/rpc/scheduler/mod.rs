@@ -238,14 +238,14 @@ impl Core {
         (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
         if let Some(decoded) = decoded.as_mut().filter(|it| it.is_long_txn()) {
             *decoded = DecodedRequest::of_long_txn(message.clone(), self.options.max_txn_ops);
-            let least = u64::from(decoded.parts) * 3 * limits::TXN_PART_COST;
-            caller.cost = caller.cost.max(least.min(limits::WRITE_WINDOW_COST) as u32);
+            let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
+            caller.cost = caller.cost.max(least);
         }
         if class != Class::Write {
             // The estimate of a new flow is far too high for a write of a few keys.
             let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
             let cost = if is_cheap { message.len() as u64 } else { caller.cost.into() };
-            self.scheduler.window.add_costly(cost, self.now_ms);
+            self.scheduler.window.add_costly(cost.min(limits::WRITE_WINDOW_COST), self.now_ms);
         }
         self.serve(connections, caller, message, decoded);
         caller.cost.into()

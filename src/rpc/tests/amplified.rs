@@ -81,6 +81,13 @@ fn transactions_of_many_operations_are_decoded_and_proposed_one_at_a_time() {
     assert!(flood.fixture.server.core.proposals.is_empty());
     flood.turn();
     assert_eq!(flood.fixture.server.core.proposals.len(), 1);
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    (0..4).for_each(|_| _ = peers[0].call(&mut fixture, TXN, &nested_reads()));
+    for _ in 0..3 {
+        fixture.now_ms += 10;
+        fixture.turn();
+    }
+    assert_eq!(fixture.server.core.proposals.len(), 1, "also while the log is written");
 
     let invalid = txn(vec![RequestOp::default(); 5_000]);
     let Flood { mut fixture, mut peers, .. } = Flood::new(1);
