@@ -100,4 +100,14 @@ mod tests {
         });
         assert_eq!(writes, [16, 1, 10, 0, 16]);
     }
+
+    #[test]
+    fn lost_proposals_keep_others_out_only_for_a_moment() {
+        let mut window = WriteWindow::default();
+        window.add(64_000_000, 1_000);
+        let term = crate::raft::Term(1);
+        window.note_applied(Applied { proposed_ms: 1_000, now_ms: 1_001, term, slack_us: 0 });
+        assert_eq!([1_101, 1_102].map(|now_ms| window.has_room(false, now_ms)), [false, true]);
+        assert!(!window.has_room(true, 1_102), "committed entries are not lost");
+    }
 }

@@ -102,6 +102,15 @@ mod tests {
     }
 
     #[test]
+    fn handshakes_of_one_host_share_their_steps() {
+        let (mut queue, now) = (HandshakeQueue::default(), Instant::now());
+        let [first, second, other] =
+            [1, 1, 2].map(|it| queue.add(Some(IpAddr::from([127, 0, 0, it])), 5, now));
+        assert!(Rc::ptr_eq(&first.host_steps, &second.host_steps));
+        assert!(!Rc::ptr_eq(&first.host_steps, &other.host_steps));
+    }
+
+    #[test]
     fn newcomer_replaces_the_oldest_handshake_if_each_host_has_one() {
         let (mut queue, now) = (HandshakeQueue::default(), Instant::now());
         let host = |number| Some(IpAddr::from([127, 0, 0, number]));
