@@ -228,6 +228,7 @@ impl Server {
         let waiting = budget.client_share(limits::WAITING_CALLS_BYTES_MAX);
         self.connections.waiting.set_limit(waiting);
         self.connections.unary_calls.set_limit(waiting);
+        self.connections.waiting_reads.set_limit(waiting);
         self.connections.renewals.set_limit(limits::RENEWALS_BYTES_MAX);
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);

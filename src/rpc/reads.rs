@@ -92,6 +92,12 @@ impl Reads {
         Ok(())
     }
 
+    /// Whether the last read that has arrived is that of `caller`.
+    pub fn is_newest(&self, caller: Caller) -> bool {
+        let newest = self.new.last().and_then(Read::caller);
+        newest.is_some_and(|it| (it.connection, it.stream) == (caller.connection, caller.stream))
+    }
+
     fn len(&self) -> usize {
         let asked: usize = self.asked.iter().map(|(_, reads)| reads.len()).sum();
         self.new.len() + asked + self.lost.len()
@@ -164,7 +170,15 @@ impl Core {
 
     /// Serves the batch of reads whose read index has been applied.
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
+        let has_large = connections.waiting_reads.bytes() > 0;
         for read in self.reads.reached(context) {
+            // From here on, the scheduler counts it. It may wait for window updates, so the socket must be read.
+            if has_large
+                && let Read::Range(caller, _) | Read::Txn(caller, _) = &read
+                && let Some(connection) = connections.touch(caller.connection)
+            {
+                connection.waiting_reads.remove(caller.stream);
+            }
             self.schedule_read(connections, read);
         }
     }

@@ -10,7 +10,6 @@
 
 use bytes::Bytes;
 
-use super::Core;
 use super::access::Credentials;
 use super::encode::{Message, decode};
 use super::error::{self, RpcError};
@@ -21,6 +20,7 @@ use super::services::auth::Login;
 use super::services::kv::decode::DecodedRequest;
 use super::services::lock_election::Step;
 use super::transport::connection::{Caller, Connections};
+use super::{Core, limits};
 use crate::apply::envelope::{Kind, NOBODY};
 use crate::apply::{ApplyError, Outcome, Reply};
 use crate::auth::Kind as AuthKind;
@@ -101,12 +101,18 @@ impl Core {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         let credentials = &self.credentials(connections, caller);
+        let bytes = message.len() + decoded.as_ref().map_or(0, DecodedRequest::parts_bytes);
         match self.unary(connections, credentials, caller, message, decoded) {
             UnaryResult::Now(result) => self.reply(connections, caller, result),
             UnaryResult::Range(range) => {
                 self.schedule_read(connections, Read::Range(caller, range))
             }
             UnaryResult::Txn(txn) => self.schedule_read(connections, Read::Txn(caller, txn)),
+            UnaryResult::Later if bytes > limits::CALL_BYTES && self.reads.is_newest(caller) => {
+                if let Some(connection) = connections.touch(caller.connection) {
+                    connection.waiting_reads.insert(caller.stream, bytes);
+                }
+            }
             UnaryResult::Later => {}
         }
     }

@@ -194,7 +194,7 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return Ok(SliceStatus::Finished);
         };
-        if connection.flows.is_full() {
+        if connection.flows.is_full() || connection.waiting_reads.share.is_beyond_fair_share() {
             return Ok(SliceStatus::Waits);
         }
         let message = connection.next_message(stream);

@@ -1,12 +1,13 @@
 //! Calls that take far more work or memory than their messages suggest.
 
+use super::fixture::Fixture;
 use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
 use crate::node::MemoryBudget;
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, LeaseGrantRequest,
-    RangeRequest, RequestOp, TxnRequest,
+    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthenticateRequest,
+    LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::rpc::limits;
@@ -158,4 +159,32 @@ fn burst_of_campaigns_of_a_large_leader_makes_no_long_turn() {
     let again = CampaignRequest { value: "new".into(), ..campaign };
     (0..600).for_each(|_| flood.call(0, "/v3electionpb.Election/Campaign", &again));
     flood.finish();
+}
+
+#[test]
+fn connection_is_not_read_while_its_large_reads_wait_for_their_read_index() {
+    let long = RangeRequest { key: vec![1; 500_000].into(), ..Default::default() };
+    let batch = txn(vec![op(Request::RequestRange(get("a"))); 127]);
+    let login = AuthenticateRequest { name: "a".into(), password: "a".repeat(500_000) };
+    for kind in 0..3 {
+        let Flood { mut fixture, mut peers, .. } = Flood::new(2);
+        fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 });
+        let ids = [peers[0].id, peers[1].id];
+        let is_read = |fixture: &mut Fixture| {
+            ids.map(|id| fixture.server.connections.get(id).unwrap().wants_read())
+        };
+        peers[1].call(&mut fixture, TXN, &batch);
+        let is_stopped = |_: &usize| {
+            match kind {
+                0 => peers[0].call(&mut fixture, RANGE, &long),
+                1 => peers[0].call(&mut fixture, TXN, &batch),
+                _ => peers[0].call(&mut fixture, "/etcdserverpb.Auth/Authenticate", &login),
+            };
+            is_read(&mut fixture) == [false, true]
+        };
+        assert!((0..[12, 300, 12][kind]).find(is_stopped).is_some(), "{kind}");
+        (0..10).for_each(|_| fixture.settle());
+        assert_eq!(is_read(&mut fixture), [true; 2]);
+        assert_eq!(fixture.server.connections.waiting_reads.bytes(), 0);
+    }
 }

@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 use slab::Slab;
 
 use super::backpressure::budget::LargeRequests;
-use super::backpressure::share::{Share, Total};
+use super::backpressure::share::{CallShares, Share, Total};
 use super::workers::{Http2, Remote};
 use crate::grpc;
 use crate::h2::{self, ErrorCode, PREFACE, RequestHeaders, Sink, StreamId};
@@ -278,6 +278,8 @@ pub struct Connection {
     waiting: Share,
     /// The memory of the unanswered lease renewals, also those of ended streams.
     pub(crate) renewals: Share,
+    /// The large requests that wait for a read index, or for their password to be checked.
+    pub(crate) waiting_reads: CallShares,
     /// The memory of the responses that are produced step by step, without their unsent output.
     pub(crate) large_responses: Share,
     /// The memory of the open streams and the watchers, as last counted.
@@ -395,7 +397,10 @@ impl Connection {
         let calls_max = self.waiting.fair_share().map_or(limits::CONNECTION_CALLS_MAX, |share| {
             (share / limits::CALL_BYTES).clamp(limits::FEW_CALLS + 1, limits::CONNECTION_CALLS_MAX)
         });
-        takes_more && !self.closing && self.flows.takes_input(self.unary_calls(), calls_max)
+        takes_more
+            && !self.closing
+            && !self.waiting_reads.share.is_beyond_fair_share()
+            && self.flows.takes_input(self.unary_calls(), calls_max)
     }
 
     #[inline]
@@ -517,6 +522,7 @@ impl Connection {
             self.audited.remove(&stream);
         }
         self.flows.remove(stream);
+        self.waiting_reads.remove(stream);
         if !self.credentials.is_empty()
             && let Some(credentials) = self.credentials.remove(&stream)
         {
@@ -660,6 +666,7 @@ pub struct Connections {
     pub(super) aborted: Vec<ConnId>,
     pub unary_calls: Total,
     pub renewals: Total,
+    pub waiting_reads: Total,
     pub large_responses: Total,
 }
 
@@ -686,6 +693,7 @@ impl Connections {
             waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
             renewals: self.renewals.share(),
+            waiting_reads: CallShares::new(&self.waiting_reads),
             large_responses: self.large_responses.share(),
             key_bytes: 0,
             grants: (0, 0),

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::validate::{self, cost};
 use crate::apply::envelope::Kind;
 use crate::mvcc::is_read_only;
-use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
+use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::{decode_txn, decode_txn_up_to};
 use crate::rpc::encode::decode;
 use crate::rpc::error::{self, RpcError};
@@ -88,6 +88,12 @@ impl DecodedRequest {
             }
         };
         DecodedRequest { cost, is_cheap, parts: parts as u32, request }
+    }
+
+    /// The memory of the decoded compares and operations, if they are kept.
+    #[inline]
+    pub fn parts_bytes(&self) -> usize {
+        self.parts as usize * size_of::<RequestOp>()
     }
 
     pub fn is_long_txn(&self) -> bool {

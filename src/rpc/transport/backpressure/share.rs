@@ -3,6 +3,10 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use rustc_hash::FxHashMap;
+
+use crate::h2::StreamId;
+
 /// The memory of all connections.
 #[derive(Clone)]
 pub struct Total(Rc<Counts>);
@@ -79,5 +83,31 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+/// A [`Share`] that is the sum of the bytes of some calls.
+pub struct CallShares {
+    pub share: Share,
+    calls: FxHashMap<StreamId, usize>,
+}
+
+impl CallShares {
+    pub fn new(total: &Total) -> CallShares {
+        CallShares { share: total.share(), calls: FxHashMap::default() }
+    }
+
+    pub fn insert(&mut self, stream: StreamId, bytes: usize) {
+        let before = self.calls.insert(stream, bytes).unwrap_or(0);
+        self.share.set(self.share.bytes() + bytes - before);
+    }
+
+    #[inline]
+    pub fn remove(&mut self, stream: StreamId) {
+        if self.share.bytes() > 0
+            && let Some(bytes) = self.calls.remove(&stream)
+        {
+            self.share.set(self.share.bytes() - bytes);
+        }
     }
 }
