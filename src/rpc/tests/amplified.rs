@@ -188,3 +188,17 @@ fn connection_is_not_read_while_its_large_reads_wait_for_their_read_index() {
         assert_eq!(fixture.server.connections.waiting_reads.bytes(), 0);
     }
 }
+
+#[test]
+fn range_streams_with_long_keys_are_refused_before_they_fill_the_memory() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    fixture
+        .server
+        .set_memory_budget(MemoryBudget { limit_bytes: 10_000_000, used_bytes: 6_000_000 });
+    let long = RangeRequest { key: vec![1; 100_000].into(), ..Default::default() };
+    let streams =
+        [(); 8].map(|()| peers[0].call(&mut fixture, "/etcdserverpb.KV/RangeStream", &long));
+    peers[0].take(&mut fixture);
+    let is_refused = |stream: &&u32| peers[0].status(**stream).1 == "etcdserver: too many requests";
+    assert_eq!(streams.iter().filter(is_refused).count(), 4);
+}

@@ -188,6 +188,7 @@ impl Call {
         match self {
             Call::Watch(call) => call.bytes,
             Call::LockOrElection(call) => call.bytes,
+            Call::RangeStream(call) => call.bytes,
             _ => 0,
         }
     }

@@ -28,6 +28,8 @@ pub struct RangeStreamCall {
     /// The auth revision at which the range was authorized; 0 if auth was disabled.
     auth_revision: u64,
     caller: Caller,
+    /// The memory of the range's keys.
+    pub bytes: usize,
 }
 
 impl RangeStreamCall {
@@ -44,9 +46,13 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
+        let bytes = 2 * message.len();
         let request: RangeRequest = decode(message)?;
         validate::range_stream(&request)?;
         let Some(connection) = connections.get(caller.connection) else { return Ok(()) };
+        if bytes > limits::CALL_BYTES && !self.admits_lasting(connection, bytes) {
+            return Err(error::TOO_MANY_REQUESTS);
+        }
         let serializable = request.serializable;
         let call = RangeStreamCall {
             request: Some(request),
@@ -54,6 +60,7 @@ impl Core {
             started: false,
             auth_revision: 0,
             caller,
+            bytes,
         };
         connection.put(caller.stream, Call::RangeStream(Box::new(call)));
         if serializable {
