@@ -211,6 +211,14 @@ impl Core {
             Class::Other => self.node.is_overrun(),
             Class::LargeWrite => {
                 let first = connection.flows.get(class).first();
+                // One response of such a transaction can take tens of megabytes, too much for each connection to have one.
+                let is_long =
+                    |it: &Job| matches!(&it.work, Work::Call(_, Some(it)) if it.is_long_txn());
+                if first.is_some_and(is_long)
+                    && connection.large_responses.fair_share_of(2).is_some()
+                {
+                    return Some(Resource::Output);
+                }
                 self.scheduler.large_bytes.is_some()
                     || is_throttled()
                     || first

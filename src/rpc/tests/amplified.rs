@@ -202,3 +202,19 @@ fn range_streams_with_long_keys_are_refused_before_they_fill_the_memory() {
     let is_refused = |stream: &&u32| peers[0].status(**stream).1 == "etcdserver: too many requests";
     assert_eq!(streams.iter().filter(is_refused).count(), 4);
 }
+
+#[test]
+fn transaction_of_many_operations_waits_while_such_responses_take_much_memory() {
+    let mut flood = Flood::new(7);
+    flood.time(0, PUT, &put("a", vec![1; 1_000]));
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 30, used_bytes: 0 });
+    (0..6).for_each(|n| flood.call(n, TXN, &nested_reads()));
+    let Flood { fixture, .. } = &mut flood;
+    for _ in 0..200 {
+        fixture.now_ms += 10;
+        fixture.turn();
+        fixture.finish_log_write();
+    }
+    let held = fixture.server.connections.large_responses.bytes();
+    assert!((32 << 20..100 << 20).contains(&held), "{held}");
+}
