@@ -279,6 +279,8 @@ pub const INFLATED_BYTE_COST: u64 = 2;
 /// The cost of building a page such as `/metrics`, and that of a reflection response.
 pub const PAGE_COST: u64 = 1_000_000;
 pub const REFLECTION_COST: u64 = 50_000;
+/// The cost of a Top call, which sorts thousands of rows.
+pub const TOP_COST: u64 = TURN_COST;
 /// The cost of producing or parsing a byte of JSON.
 pub const JSON_BYTE_COST: u64 = 3;
 

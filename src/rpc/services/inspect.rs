@@ -198,6 +198,7 @@ impl Core {
         message: Bytes,
     ) -> Result<Message, RpcError> {
         let request: TopRequest = decode(message)?;
+        self.node.applier.store.charge(limits::TOP_COST);
         let who = self.identity(credentials)?.unwrap_or_default();
         let only = self.node.applier.auth.readable(&who)?.is_some().then_some(&who);
         let only_user = only.map(|who| hash_of_user(&who.user));

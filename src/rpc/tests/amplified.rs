@@ -9,6 +9,7 @@ use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthenticateRequest,
     LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::proto::ringdpb::TopRequest;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::rpc::limits;
 
@@ -217,4 +218,11 @@ fn transaction_of_many_operations_waits_while_such_responses_take_much_memory() 
     }
     let held = fixture.server.connections.large_responses.bytes();
     assert!((32 << 20..100 << 20).contains(&held), "{held}");
+}
+
+#[test]
+fn flood_of_top_calls_gets_one_in_a_turn() {
+    let mut flood = Flood::new(2);
+    (0..100).for_each(|_| flood.call(0, "/ringdpb.Inspect/Top", &TopRequest::default()));
+    flood.expect_modest_client_passes(1);
 }
