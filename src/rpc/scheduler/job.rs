@@ -32,16 +32,21 @@ pub enum Class {
     CostlyWrite,
     /// Has memory reserved in `backpressure/large_requests.rs`, which also ends it if it waits too long.
     LargeWrite,
+    /// Only a few calls of these two methods run at a time.
+    Usage,
+    History,
     Other,
 }
 
 impl Class {
-    pub const ALL: [Class; 6] = [
+    pub const ALL: [Class; 8] = [
         Class::Read,
         Class::Scan,
         Class::Write,
         Class::CostlyWrite,
         Class::LargeWrite,
+        Class::Usage,
+        Class::History,
         Class::Other,
     ];
 
@@ -58,6 +63,8 @@ impl Class {
                 Class::CostlyWrite
             }
             (_, Some((Ok(_), _))) | (Method::HealthCheck, _) => return None,
+            (Method::Usage, _) => Class::Usage,
+            (Method::History, _) => Class::History,
             (Method::LeaseGrant, _) => Class::Write,
             (Method::LeaseRevoke | Method::Compact, _) => Class::CostlyWrite,
             _ if method.is_lock_or_election() && bytes <= LARGE_REQUEST_BYTES => Class::Write,
@@ -84,7 +91,8 @@ impl Class {
 
     pub fn tier(self, has_few_calls: bool) -> Tier {
         match self {
-            Class::Scan | Class::CostlyWrite | Class::LargeWrite => Tier::Expensive,
+            Class::Scan | Class::Usage | Class::History => Tier::Expensive,
+            Class::CostlyWrite | Class::LargeWrite => Tier::Expensive,
             _ if has_few_calls => Tier::Modest,
             _ => Tier::Busy,
         }

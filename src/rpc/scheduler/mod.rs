@@ -20,6 +20,7 @@ mod write_window;
 
 use bytes::Bytes;
 
+use super::method::Method;
 use super::reads::Read;
 use super::services::kv::decode::DecodedRequest;
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
@@ -207,6 +208,10 @@ impl Core {
             || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.node.is_choked();
         let is_held = match class {
             Class::CostlyWrite => is_throttled(),
+            Class::Usage => return self.inspect.is_full(Method::Usage).then_some(Resource::Cpu),
+            Class::History => {
+                return self.inspect.is_full(Method::History).then_some(Resource::Cpu);
+            }
             // Some of these calls write, such as those that change members.
             Class::Other => self.node.is_overrun(),
             Class::LargeWrite => {
@@ -415,7 +420,7 @@ impl Core {
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         if let Some(request) = connection.large.remove(caller.stream) {
             caller = self.after_waiting(caller, request.client_deadline_ms);
-        } else if class == Class::Other && !caller.is_clients_deadline {
+        } else if !class.is_write() && !caller.is_clients_deadline {
             caller = self.caller_for_step(caller);
         }
         // The client may have made a newer write at another member since it gave up.

@@ -17,6 +17,7 @@ use crate::proto::top::Top;
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
+use crate::rpc::method::Method;
 use crate::rpc::scheduler::status;
 use crate::rpc::streaming::read_job::{JobHandle, Runner};
 use crate::rpc::traffic::client::hash_of_user;
@@ -46,6 +47,14 @@ pub(crate) struct Service {
     scans: Vec<Scan>,
     /// Whether NOSPACE was active at the last change of alarms. `None` if the log gets no explanation.
     pub had_no_space: Option<bool>,
+}
+
+impl Service {
+    /// Whether further calls of `method` must wait in the scheduler.
+    pub fn is_full(&self, method: Method) -> bool {
+        let callers = self.scans.iter().filter_map(|it| it.caller);
+        callers.filter(|it| it.method == method).count() >= limits::SCANS_MAX
+    }
 }
 
 /// Returns the steps that sum the keys of `request` within `readable`, which is sorted.
@@ -117,14 +126,8 @@ impl Core {
     }
 
     fn start_scan(&mut self, caller: Caller, step: Step) -> UnaryResult {
-        let same = self
-            .inspect
-            .scans
-            .iter()
-            .filter(|it| it.caller.is_some_and(|it| it.method == caller.method));
-        if same.count() >= limits::SCANS_MAX {
-            return error::TOO_MANY_REQUESTS.into();
-        }
+        // The scan runs on another thread, but its client must not get all of them.
+        self.node.applier.store.charge(limits::QUANTUM_COST);
         let pinned = self.pin();
         self.run_step(Some(caller), pinned, step);
         UnaryResult::Later

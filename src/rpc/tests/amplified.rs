@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthenticateRequest,
     LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::proto::ringdpb::TopRequest;
+use crate::proto::ringdpb::{HistoryRequest, TopRequest};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::rpc::limits;
 
@@ -225,4 +225,16 @@ fn flood_of_top_calls_gets_one_in_a_turn() {
     let mut flood = Flood::new(2);
     (0..100).for_each(|_| flood.call(0, "/ringdpb.Inspect/Top", &TopRequest::default()));
     flood.expect_modest_client_passes(1);
+}
+
+#[test]
+fn flood_of_scans_waits_and_lets_those_of_others_pass() {
+    let mut flood = Flood::new(2);
+    flood.fill(10, 1);
+    let history = HistoryRequest { key: "key/0".into(), ..Default::default() };
+    (0..1_000).for_each(|_| flood.call(0, "/ringdpb.Inspect/History", &history));
+    (0..1_000).for_each(|_| flood.call(0, "/ringdpb.Inspect/Usage", &()));
+    assert!(flood.time(1, "/ringdpb.Inspect/History", &history) <= 10);
+    assert!(flood.time(1, "/ringdpb.Inspect/Usage", &()) <= 20);
+    flood.finish();
 }

@@ -55,7 +55,7 @@ impl Connection {
         }
         let (queued, limits) = self.output();
         match class {
-            Class::Scan => queued >= limits.scan,
+            Class::Scan | Class::Usage | Class::History => queued >= limits.scan,
             Class::Read => queued >= limits.hard,
             _ => queued >= 2 * limits.hard,
         }
