@@ -56,6 +56,8 @@ pub const CALL_COST: u64 = 2_000;
 pub const TURN_COST: u64 = 3_000_000;
 /// A connection with at most this many open calls counts as modest.
 pub const FEW_CALLS: usize = 32;
+/// One that has long had far fewer stays modest for this many further calls. Otherwise one stall would make it part of a flood.
+pub const CREDIT_CALLS_MAX: u16 = 4_096;
 /// Once the input before a turn has cost this much, only modest connections are read. At the second limit, none is.
 pub const BUSY_INPUT_COST_MAX: u64 = 2 * TURN_COST;
 pub const INPUT_COST_MAX: u64 = 3 * TURN_COST;

@@ -121,6 +121,11 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
         self.users.push(user);
     }
 
+    /// The number of a user's flows that wait in `tier`.
+    pub fn waiting(&self, user: User, tier: Tier) -> usize {
+        self.flows.get(&user).map_or(0, |(_, flows)| flows[tier as usize].ready.len())
+    }
+
     /// Moves a flow to [`Tier::Busy`], if it waits in [`Tier::Modest`].
     pub fn make_busy(&mut self, user: User, flow: F) {
         let Some((tiers, flows)) = self.flows.get_mut(&user) else { return };

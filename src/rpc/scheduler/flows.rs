@@ -38,6 +38,8 @@ pub struct Flows {
     memory: Share,
     /// The messages of the large writes.
     large_messages: Share,
+    /// The calls that the connection may still make beyond [`limits::FEW_CALLS`], as one that recovers from a stall.
+    pub credit: u16,
 }
 
 impl Flows {
@@ -46,6 +48,17 @@ impl Flows {
             flows: Default::default(),
             memory: memory.share(),
             large_messages: large_messages.share(),
+            credit: 0,
+        }
+    }
+
+    /// Notes a call that arrives while the connection has this many `open` ones.
+    #[inline]
+    pub fn note_call(&mut self, open: usize) {
+        if open <= limits::FEW_CALLS / 4 {
+            self.credit = (self.credit + 1).min(limits::CREDIT_CALLS_MAX);
+        } else if open > limits::FEW_CALLS {
+            self.credit = self.credit.saturating_sub(1);
         }
     }
 

@@ -89,11 +89,11 @@ impl Class {
         Some(if is_cheap { Class::Read } else { Class::Scan })
     }
 
-    pub fn tier(self, has_few_calls: bool) -> Tier {
+    pub fn tier(self, is_modest: bool) -> Tier {
         match self {
             Class::Scan | Class::Usage | Class::History => Tier::Expensive,
             Class::CostlyWrite | Class::LargeWrite => Tier::Expensive,
-            _ if has_few_calls => Tier::Modest,
+            _ if is_modest => Tier::Modest,
             _ => Tier::Busy,
         }
     }

@@ -101,6 +101,14 @@ impl Scheduler {
         if class.is_write() { &mut self.writes } else { &mut self.reads }
     }
 
+    /// With many calls and credit, a connection is modest unless that tier is the more crowded one.
+    fn is_modest(&mut self, connection: &Connection, user: User, class: Class) -> bool {
+        let queue = self.queue(class);
+        connection.has_few_calls()
+            || (connection.flows.credit > 0
+                && queue.waiting(user, Tier::Modest) <= queue.waiting(user, Tier::Busy))
+    }
+
     /// Lists a flow that has jobs. With an `obstacle`, it is blocked.
     fn list(
         &mut self,
@@ -113,7 +121,7 @@ impl Scheduler {
         match obstacle {
             Some(_) => self.blocked.push((user, connection.id, class)),
             None => {
-                let tier = class.tier(connection.has_few_calls());
+                let tier = class.tier(self.is_modest(connection, user, class));
                 connection.flows.get_mut(class).modest_user =
                     (tier == Tier::Modest).then_some(user);
                 self.queue(class).push(user, FlowId::Calls(connection.id, class), tier)
@@ -294,9 +302,10 @@ impl Core {
             self.identify(connection, caller.stream);
             self.scheduler.large_flows += usize::from(class == Class::LargeWrite);
             self.scheduler.list(connection, (connection.client.share(), class), None);
-        } else if !connection.has_few_calls()
-            && let Some(user) = connection.flows.get_mut(class).modest_user.take()
+        } else if let Some(user) = connection.flows.get(class).modest_user
+            && !self.scheduler.is_modest(connection, user, class)
         {
+            connection.flows.get_mut(class).modest_user = None;
             // An equal share among thousands of modest connections is too little for this one.
             self.scheduler.queue(class).make_busy(user, FlowId::Calls(connection.id, class));
         }

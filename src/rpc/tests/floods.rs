@@ -211,7 +211,11 @@ fn connection_with_few_calls_keeps_its_rate_while_hundreds_share_a_trickle() {
         assert!(flood.time(1, PUT, &put("a", vec![])) <= 20);
         (0..3).for_each(|_| flood.turn());
     }
-    assert!(!flood.open.is_empty());
+    // After a stall, it has as many calls as each of the others.
+    (0..100).for_each(|_| flood.call(1, PUT, &put("a", vec![])));
+    let turns =
+        flood.expect_turns_until(|it| it.open.iter().all(|(connection, _)| *connection != 1));
+    assert!(turns < 400 && !flood.open.is_empty(), "{turns}");
 }
 
 #[test]

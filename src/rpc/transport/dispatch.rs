@@ -500,6 +500,7 @@ impl Core {
         };
         let since_ms = self.now_ms;
         self.scheduler.received += limits::CALL_COST;
+        connection.flows.note_call(connection.unary_calls());
         self.metrics.received(method);
         let tag = self.note_request(connection, stream, method, &message);
         let mut caller = Caller {
