@@ -70,8 +70,8 @@ pub const WRITE_WINDOW_COST: u64 = 9_000_000;
 pub const UNKNOWN_WRITE_COST: u64 = 250_000;
 /// The cost of decoding and validating one compare or operation of a transaction. Applying it costs at least three times as much.
 pub const TXN_PART_COST: u64 = 250;
-/// A transaction with this many of them is not decoded on arrival, but waits as a large write. With the default limit on
-/// operations, only nested ones can have so many, and each takes at least two bytes.
+/// A nested transaction with this many of them is not decoded on arrival, but waits as a large write. Each takes at least
+/// two bytes, so such a request is large.
 pub const TXN_PARTS_ON_ARRIVAL_MAX: usize = crate::node::LARGE_REQUEST_BYTES / 2 + 1;
 
 /// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to

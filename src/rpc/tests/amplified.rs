@@ -7,7 +7,7 @@ use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthenticateRequest,
-    LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest,
+    LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use crate::proto::ringdpb::{HistoryRequest, TopRequest};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
@@ -237,4 +237,15 @@ fn flood_of_scans_waits_and_lets_those_of_others_pass() {
     assert!(flood.time(1, "/ringdpb.Inspect/History", &history) <= 10);
     assert!(flood.time(1, "/ringdpb.Inspect/Usage", &()) <= 20);
     flood.finish();
+}
+
+#[test]
+fn flat_transaction_within_the_limit_on_operations_is_decoded_on_arrival() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    fixture.server.core.options.max_txn_ops = 3_000;
+    let read = RangeRequest { serializable: true, ..get("a") };
+    let stream =
+        peers[0].call(&mut fixture, TXN, &txn(vec![op(Request::RequestRange(read)); 3_000]));
+    peers[0].take(&mut fixture);
+    assert_eq!(peers[0].answers[&stream].message::<TxnResponse>().responses.len(), 3_000);
 }

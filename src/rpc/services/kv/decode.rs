@@ -55,7 +55,10 @@ impl DecodedRequest {
             Method::Range => decode(message)
                 .and_then(|range| validate::range(&range).map(|()| ValidRequest::Range(range))),
             _ => {
-                let limit = (limits::TXN_PARTS_ON_ARRIVAL_MAX, Ok(ValidRequest::LongTxn));
+                // Only a nested one may be long. It is an entry even if it only reads.
+                let flat_max = txn_ops_max.saturating_mul(3).saturating_add(1);
+                let limit =
+                    (limits::TXN_PARTS_ON_ARRIVAL_MAX.max(flat_max), Ok(ValidRequest::LongTxn));
                 return DecodedRequest::of_txn(message, txn_ops_max, limit);
             }
         };
