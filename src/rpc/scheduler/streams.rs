@@ -1,8 +1,7 @@
 //! The streams that have work for the scheduler: a response that is produced in slices, or requests that were held back.
 //!
-//! Those of one connection form a flow, and take turns within it; its keep-alive streams form another.
-//! Nothing reports that a waiting stream can go on, so
-//! each turn offers all flows to the scheduler again.
+//! Those of one connection form a flow, and take turns within it; those in another tier form another.
+//! Nothing reports that a waiting stream can go on, so each turn offers all flows to the scheduler again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -58,8 +57,12 @@ impl Scheduler {
         }
         let call = connection.calls.get(&stream);
         let is_range = matches!(call, Some(Call::LargeRange(_)));
-        let tier =
-            if matches!(call, Some(Call::KeepAlive(_))) { Tier::Renewals } else { Tier::Expensive };
+        let tier = match call {
+            Some(Call::KeepAlive(_)) => Tier::Renewals,
+            // The response may be deferred only because other clients' writes were waiting.
+            Some(Call::LargeRange(call)) if call.is_of_modest_write() => Tier::Modest,
+            _ => Tier::Expensive,
+        };
         streams.members.insert(key, (is_range, tier));
         streams.large_ranges += usize::from(is_range);
         let new = || (connection.client.share(), VecDeque::new());

@@ -16,6 +16,7 @@ use crate::mvcc::{LargeResponse, MvccError, Reader};
 use crate::rpc::encode::Header;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
+use crate::rpc::scheduler::Class;
 use crate::rpc::transport::connection::{Call, Caller, Connection, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
@@ -176,6 +177,10 @@ impl Core {
 impl LargeRangeCall {
     pub fn method(&self) -> Method {
         self.caller.method
+    }
+
+    pub fn is_of_modest_write(&self) -> bool {
+        self.caller.class == Class::Write && self.caller.is_one_of_few
     }
 }
 

@@ -1,6 +1,6 @@
 //! Calls that take far more work or memory than their messages suggest.
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, frame};
 use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
 use crate::node::MemoryBudget;
 use crate::proto::authpb::Permission;
@@ -248,4 +248,22 @@ fn flat_transaction_within_the_limit_on_operations_is_decoded_on_arrival() {
         peers[0].call(&mut fixture, TXN, &txn(vec![op(Request::RequestRange(read)); 3_000]));
     peers[0].take(&mut fixture);
     assert_eq!(peers[0].answers[&stream].message::<TxnResponse>().responses.len(), 3_000);
+}
+
+#[test]
+fn deferred_response_of_a_modest_write_passes_the_lists_of_others() {
+    let mut flood = Flood::new(302);
+    flood.fill(1_100, 1_000);
+    flood.time(0, PUT, &put("a", vec![1; 8_000]));
+    for n in 2..302 {
+        // INITIAL_WINDOW_SIZE 2 MiB.
+        flood.peers[n].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 0, 0x20, 0, 0]));
+        flood.call(n, RANGE, &list());
+    }
+    flood.expect_turns_until(|it| it.fixture.server.core.scheduler.streams.large_ranges() > 200);
+    (0..6_000).for_each(|_| flood.call(0, PUT, &put("flood", vec![])));
+    let gets = vec![op(Request::RequestRange(get("a"))); 7];
+    let write = txn([gets, vec![op(Request::RequestPut(put("b", vec![])))]].concat());
+    let turns = flood.time(1, TXN, &write);
+    assert!(turns <= 12, "{turns}");
 }
