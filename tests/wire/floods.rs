@@ -19,6 +19,7 @@ use crate::frames::{
     call, frame, goaway, header_block,
 };
 use crate::heap::anonymous_bytes;
+use crate::ports::free_ports;
 use crate::server::{Kind, Server};
 
 const RST_STREAM: u8 = 3;
@@ -227,17 +228,23 @@ fn start_with_few_descriptors(flags: &[&str]) -> Server {
 
 #[test]
 fn host_that_leaks_connections_does_not_lock_others_out() {
-    for threads in ["--ringd-threads=1", "--ringd-threads=2"] {
-        let server = start_with_few_descriptors(&[threads]);
+    for (threads, is_metrics) in [(1, false), (2, false), (1, true)] {
+        let [metrics, _] = free_ports();
+        let flags = [
+            format!("--ringd-threads={threads}"),
+            format!("--listen-metrics-urls=http://{metrics}"),
+        ];
+        let server = start_with_few_descriptors(&[&flags[0], &flags[1]]);
+        let address = if is_metrics { metrics } else { server.client };
         let connect_from = |host: u8| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
             socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).expect("an address");
-            socket.connect(&server.client.into()).expect("a connection");
+            socket.connect(&address.into()).expect("a connection");
             socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
             TcpStream::from(socket)
         };
         let is_served = |mut tcp: &TcpStream| {
-            let _ = tcp.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n");
+            let _ = tcp.write_all(b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n");
             let read = tcp.read(&mut [0; 1_024]).map_err(|it| it.kind());
             assert_ne!(read, Err(ErrorKind::WouldBlock), "neither a response nor an end");
             read.is_ok_and(|len| len > 0)

@@ -10,9 +10,12 @@ use crate::shell::limits::{CONNECTIONS_RESERVED_MAX, MODEST_HOST_CONNECTIONS};
 /// `None` stands for Unix sockets.
 pub type Host = Option<IpAddr>;
 
+/// A host's connections to the port for metrics count separately, so that its probes outlive a leak of its clients.
+type Source = (Host, bool);
+
 #[derive(Debug, Default)]
 struct Counts {
-    by_host: FxHashMap<Host, usize>,
+    by_host: FxHashMap<Source, usize>,
     total: usize,
 }
 
@@ -21,7 +24,7 @@ pub struct Hosts(Arc<Mutex<Counts>>);
 
 /// Counts one connection until it is dropped, on any thread.
 #[derive(Debug)]
-pub struct HostGuard(Hosts, Host);
+pub struct HostGuard(Hosts, Source);
 
 impl Hosts {
     fn counts(&self) -> MutexGuard<'_, Counts> {
@@ -29,15 +32,15 @@ impl Hosts {
     }
 
     /// Counts a new connection, unless it is refused. The last of `connections_max` are for hosts that have few.
-    pub fn admit(&self, host: Host, connections_max: usize) -> Option<HostGuard> {
+    pub fn admit(&self, source: Source, connections_max: usize) -> Option<HostGuard> {
         let reserved = (connections_max / 8).min(CONNECTIONS_RESERVED_MAX);
         let Counts { by_host, total } = &mut *self.counts();
-        let count = by_host.entry(host).or_default();
+        let count = by_host.entry(source).or_default();
         if *total >= connections_max - reserved && *count >= MODEST_HOST_CONNECTIONS {
             return None;
         }
         (*count, *total) = (*count + 1, *total + 1);
-        Some(HostGuard(self.clone(), host))
+        Some(HostGuard(self.clone(), source))
     }
 }
 
@@ -60,7 +63,7 @@ mod tests {
         let hosts = Hosts::default();
         let open = |number: u8| {
             let host = Some(IpAddr::from([127, 0, 0, number]));
-            Vec::from_iter(std::iter::from_fn(|| hosts.admit(host, 31_000)))
+            Vec::from_iter(std::iter::from_fn(|| hosts.admit((host, false), 31_000)))
         };
         let (first, second) = (open(1), open(2));
         assert_eq!((first.len(), second.len()), (30_000, 64));

@@ -73,13 +73,9 @@ fn accept_client(
     settings: ListenerSettings,
     next_warning_ms: &mut u64,
 ) -> std::io::Result<()> {
-    // Health probes and metrics must not queue behind an I/O worker's load, nor fail because their host is greedy.
-    if settings.kind == ListenerKind::Metrics {
-        reactor.clients.accept(stream, settings, Counted::new(None, None));
-        return Ok(());
-    }
+    let is_metrics = settings.kind == ListenerKind::Metrics;
     let host = socket::remote(&stream).map(|it| it.ip());
-    let guard = reactor.hosts.admit(host, reactor.connections_max());
+    let guard = reactor.hosts.admit((host, is_metrics), reactor.connections_max());
     if guard.is_none() {
         // If the socket stayed in the listener's queue, it would hold up those of other hosts.
         let now_ms = reactor.clock().now_ms();
@@ -91,7 +87,8 @@ fn accept_client(
                 "the maximum number of connections is open for hosts with many; their new ones are closed"
             );
         }
-    } else if reactor.workers.is_empty() {
+    } else if reactor.workers.is_empty() || is_metrics {
+        // Health probes and metrics must not queue behind an I/O worker's load.
         reactor.clients.accept(stream, settings, Counted::new(None, guard));
     } else {
         reactor.workers.accept(stream.into_fd()?, settings, guard);
