@@ -4,7 +4,8 @@
 //! A token is accepted only if it names the configured algorithm. The key type is fixed by that algorithm when the keys
 //! are loaded, so a public key is never used as a shared secret.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::hash::BuildHasher;
 
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
@@ -194,6 +195,15 @@ impl Jwt {
 }
 
 impl Method {
+    /// About the nanoseconds that checking a signature takes.
+    fn verifying_cost(self) -> u64 {
+        match (self.family, self.bits) {
+            (Family::Hmac, _) => 2_000,
+            (Family::Ecdsa, 384..) => 1_000_000,
+            _ => 100_000,
+        }
+    }
+
     fn hmac(self) -> hmac::Algorithm {
         match self.bits {
             256 => hmac::HMAC_SHA256,
@@ -344,12 +354,19 @@ fn public_key(file: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
+/// An invalid token is checked only once in this time. It may become valid later.
+const REJECTED_MS: u64 = 100;
+
 /// Cache of verified tokens, so that each signature is checked only once.
 #[derive(Default)]
 pub struct Verified {
     /// Maps each verified JWT to its user and its expiry in Unix milliseconds. The hasher is randomly seeded, because
     /// clients choose the tokens. Nothing depends on the iteration order.
     by_token: HashMap<String, (Identity, u64)>,
+    /// The hashes of the tokens that were invalid in one period of `REJECTED_MS`, and the number of that period.
+    rejected: (HashSet<u64>, u64),
+    /// The cost (`store::cost`) of the checks that the caller has not taken yet.
+    pub(crate) cost: u64,
 }
 
 impl Verified {
@@ -359,7 +376,20 @@ impl Verified {
             // The cache saves only the signature check; the token can still expire.
             return (unix_ms < *ends_ms).then(|| who.clone());
         }
-        let (who, ends_ms) = jwt.verify(token, unix_ms)?;
+        let (hash, period) = (self.by_token.hasher().hash_one(token), unix_ms / REJECTED_MS);
+        if std::mem::replace(&mut self.rejected.1, period) != period {
+            self.rejected.0.clear();
+        }
+        if self.rejected.0.contains(&hash) {
+            return None;
+        }
+        self.cost += jwt.method.verifying_cost() + token.len() as u64;
+        let Some((who, ends_ms)) = jwt.verify(token, unix_ms) else {
+            if self.rejected.0.len() < VERIFIED_MAX {
+                self.rejected.0.insert(hash);
+            }
+            return None;
+        };
         // Clearing is simpler than evicting, and costs only one more signature check per token in use.
         if self.by_token.len() >= VERIFIED_MAX {
             self.by_token.clear();

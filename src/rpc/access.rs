@@ -309,7 +309,14 @@ impl Core {
                     user.map(|user| Identity { user: user.to_owned(), revision })
                 }
                 // A JWT carries the auth revision of its login, so a later change of permissions can make it stale.
-                TokenKind::Jwt(jwt) => self.auth.verified.identify(jwt, token, unix_ms),
+                TokenKind::Jwt(jwt) => {
+                    let who = self.auth.verified.identify(jwt, token, unix_ms);
+                    // The first check of a token is usually on arrival, before its call is scheduled.
+                    let cost = std::mem::take(&mut self.auth.verified.cost);
+                    self.scheduler.received += cost;
+                    self.node.applier.store.charge(cost);
+                    who
+                }
                 TokenKind::None => None,
             };
             // As in etcd, an invalid token is an error: there is no fallback to the certificate.

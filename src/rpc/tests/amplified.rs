@@ -1,7 +1,10 @@
 //! Calls that take far more work or memory than their messages suggest.
 
+use std::sync::Arc;
+
 use super::fixture::{Fixture, frame};
 use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
+use crate::auth::jwt::Jwt;
 use crate::node::MemoryBudget;
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -11,6 +14,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::ringdpb::{HistoryRequest, TopRequest};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use crate::rpc::access::TokenKind;
 use crate::rpc::limits;
 
 fn txn(success: Vec<RequestOp>) -> TxnRequest {
@@ -266,4 +270,23 @@ fn deferred_response_of_a_modest_write_passes_the_lists_of_others() {
     let write = txn([gets, vec![op(Request::RequestPut(put("b", vec![])))]].concat());
     let turns = flood.time(1, TXN, &write);
     assert!(turns <= 12, "{turns}");
+}
+
+#[test]
+fn invalid_tokens_are_checked_once_and_count_towards_the_input_of_a_turn() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    fixture.secure();
+    let key = include_bytes!("../../../tests/wire/keys/p256.pem");
+    let jwt = Arc::new(Jwt::new("ES256", None, Some(key), 300).unwrap());
+    fixture.server.auth_options_mut().tokens = TokenKind::Jwt(jwt);
+    let mut is_read_after = |count: usize, step: usize| {
+        fixture.settle();
+        for n in 0..count {
+            let token = format!("a.b.{}", n * step);
+            let stream = peers[0].open(&mut fixture, PUT, &[(b"token", token.as_bytes())]);
+            peers[0].message(&mut fixture, stream, &put("a", vec![]), true);
+        }
+        fixture.server.wants_read(peers[0].id)
+    };
+    assert_eq!([is_read_after(200, 0), is_read_after(200, 1)], [true, false]);
 }
