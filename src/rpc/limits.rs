@@ -73,6 +73,9 @@ pub const TXN_PART_COST: u64 = 250;
 /// A nested transaction with this many of them is not decoded on arrival, but waits as a large write. Each takes at least
 /// two bytes, so such a request is large.
 pub const TXN_PARTS_ON_ARRIVAL_MAX: usize = crate::node::LARGE_REQUEST_BYTES / 2 + 1;
+/// While large responses take twice their limit, such transactions start at this interval. If they stopped, one client that
+/// does not read could block those of all others.
+pub const LONG_TXN_INTERVAL_MS: u64 = 500;
 
 /// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to
 /// be served, and request headers. A call that exceeds the limit is rejected. Clients of large requests are slowed by

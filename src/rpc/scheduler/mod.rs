@@ -73,6 +73,8 @@ pub(crate) struct Scheduler {
     large_flows: usize,
     /// The size of the large write that was next when the log had no room for it. Smaller ones must not starve it.
     large_bytes: Option<usize>,
+    /// Until this time, transactions of many operations wait if large responses take much memory.
+    next_long_txn_ms: u64,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
     /// The cost of receiving the input since the last turn.
@@ -227,7 +229,8 @@ impl Core {
                 // One response of such a transaction can take tens of megabytes, too much for each connection to have one.
                 let is_long =
                     |it: &Job| matches!(&it.work, Work::Call(_, Some(it)) if it.is_long_txn());
-                if first.is_some_and(is_long)
+                if self.now_ms < self.scheduler.next_long_txn_ms
+                    && first.is_some_and(is_long)
                     && connection.large_responses.fair_share_of(2).is_some()
                 {
                     return Some(Resource::Output);
@@ -259,6 +262,7 @@ impl Core {
         (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
         if let Some(decoded) = decoded.as_mut().filter(|it| it.is_long_txn()) {
             *decoded = DecodedRequest::of_long_txn(message.clone(), self.options.max_txn_ops);
+            self.scheduler.next_long_txn_ms = self.now_ms + limits::LONG_TXN_INTERVAL_MS;
             let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
             caller.cost = caller.cost.max(least);
         }

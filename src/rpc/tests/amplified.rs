@@ -209,19 +209,22 @@ fn range_streams_with_long_keys_are_refused_before_they_fill_the_memory() {
 }
 
 #[test]
-fn transaction_of_many_operations_waits_while_such_responses_take_much_memory() {
+fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_memory() {
     let mut flood = Flood::new(7);
     flood.time(0, PUT, &put("a", vec![1; 1_000]));
     flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 30, used_bytes: 0 });
     (0..6).for_each(|n| flood.call(n, TXN, &nested_reads()));
     let Flood { fixture, .. } = &mut flood;
-    for _ in 0..200 {
-        fixture.now_ms += 10;
-        fixture.turn();
-        fixture.finish_log_write();
-    }
-    let held = fixture.server.connections.large_responses.bytes();
-    assert!((32 << 20..100 << 20).contains(&held), "{held}");
+    let mut started_after = |turns: usize| {
+        for _ in 0..turns {
+            fixture.now_ms += 10;
+            fixture.turn();
+            fixture.finish_log_write();
+        }
+        fixture.server.core.scheduler.streams.large_ranges()
+    };
+    assert!((1..=2).contains(&started_after(45)));
+    assert_eq!(started_after(300), 6, "unread responses must not stop the others");
 }
 
 #[test]
