@@ -27,6 +27,12 @@ impl Secret {
         Secret(text)
     }
 
+    /// Keeps only the beginning of `text`, because bcrypt compares no more.
+    pub(crate) fn to_compare(text: String) -> Secret {
+        let whole = Secret(text);
+        Secret(whole.0[..whole.0.ceil_char_boundary(PASSWORD_BYTES_MAX)].to_owned())
+    }
+
     pub fn len(&self) -> usize {
         self.0.len()
     }

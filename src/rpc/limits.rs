@@ -254,6 +254,8 @@ pub const PASSWORDS_IN_FLIGHT_MAX: usize = 2;
 
 /// Interval for checking the deadlines of pending calls.
 pub const DEADLINE_SCAN_MS: u64 = 100;
+/// That check also frees cancelled reads. It runs earlier once reads with this much memory have arrived.
+pub const UNSCANNED_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum total size of the headers of an HTTP/1.1 request (Go's `DefaultMaxHeaderBytes`).
 pub const HTTP1_HEADER_MAX_BYTES: usize = 1 << 20;

@@ -77,6 +77,8 @@ pub struct Reads {
     /// Reads whose read index request was lost, and must be repeated. They are included in the read index request of
     /// the next event-loop iteration. Unlike newly arrived reads, they do not wake the event loop.
     lost: Vec<Read>,
+    /// The memory of the large reads that have arrived since [`Reads::expire`]. Those that were cancelled count nowhere else.
+    pub unscanned_bytes: usize,
 }
 
 impl Reads {
@@ -145,6 +147,7 @@ impl Reads {
     pub fn expire(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Read> {
         // `new` needs no scan: its reads move to `asked` in the next iteration.
         let mut late = Vec::new();
+        self.unscanned_bytes = 0;
         for reads in self.asked.iter_mut().map(|(_, reads)| reads).chain([&mut self.lost]) {
             reads.retain(|read| read.is_awaited(connections));
             late.extend(reads.extract_if(.., |read| read.deadline_ms() <= now_ms));

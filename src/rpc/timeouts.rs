@@ -15,7 +15,7 @@ impl Core {
     /// Fails the calls whose deadline has passed. Their proposals may still be applied later.
     pub(crate) fn expire(&mut self, connections: &mut Connections, now_ms: u64) {
         // The scan visits every pending call, so it runs at intervals and not in every iteration.
-        if now_ms < self.next_scan_ms {
+        if now_ms < self.next_scan_ms && self.reads.unscanned_bytes < limits::UNSCANNED_BYTES_MAX {
             return;
         }
         self.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;

@@ -112,6 +112,7 @@ impl Core {
                 if let Some(connection) = connections.touch(caller.connection) {
                     connection.waiting_reads.insert(caller.stream, bytes);
                 }
+                self.reads.unscanned_bytes += bytes;
             }
             UnaryResult::Later => {}
         }

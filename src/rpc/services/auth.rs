@@ -293,7 +293,7 @@ impl Core {
     pub(crate) fn authenticate(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: AuthenticateRequest = attempt!(decode(message));
         let AuthenticateRequest { name, password } = request;
-        let login = Login { name, password: Secret::new(password), revision: 0 };
+        let login = Login { name, password: Secret::to_compare(password), revision: 0 };
         self.read_later(Read::Login(caller, Box::new(login)))
     }
 

@@ -5,7 +5,8 @@ use prost::Message;
 
 use super::fixture::{Fixture, frame};
 use super::flood::{Flood, PUT, RANGE, put};
-use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest};
+use crate::auth::password::Op;
+use crate::proto::etcdserverpb::{AuthenticateRequest, CompactionRequest, RangeRequest};
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::{ListenerKind, limits};
 
@@ -100,4 +101,33 @@ fn each_ended_call_is_counted_once() {
         assert!(started > 6_000, "{started}");
         assert_eq!(metric_sum(&mut fixture, "grpc_server_handled_total"), started, "{end:?}");
     }
+}
+
+#[test]
+fn login_keeps_only_as_much_of_its_password_as_is_compared() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    fixture.secure();
+    let login = AuthenticateRequest { name: "root".into(), password: "€".repeat(100_000) };
+    peers[0].call(&mut fixture, "/etcdserverpb.Auth/Authenticate", &login);
+    (0..2).for_each(|_| fixture.server.turn(fixture.now_ms).unwrap());
+    let Some((_, Op::Compare { password, .. })) = fixture.server.poll_password() else {
+        panic!("no comparison");
+    };
+    assert_eq!(password.len(), 72);
+}
+
+#[test]
+fn cancelled_large_reads_do_not_wait_for_the_periodic_scan() {
+    let mut fixture = Fixture::unready();
+    let mut peer = fixture.connect();
+    let long = RangeRequest { key: vec![1; 900_000].into(), ..Default::default() };
+    let turn = |fixture: &mut Fixture| fixture.server.turn(fixture.now_ms).unwrap();
+    let is_dropped = |_: &usize| {
+        let stream = peer.call(&mut fixture, RANGE, &long);
+        assert!(fixture.server.core.reads.has_new());
+        peer.send(&mut fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
+        turn(&mut fixture);
+        fixture.server.core.reads.is_empty()
+    };
+    assert!((0..12).filter(is_dropped).count() >= 2);
 }
