@@ -53,6 +53,8 @@ use upload::{Snapshot, Upload};
 /// A follower lists the archive early after this many bytes of entries, so that it keeps little log.
 const FOLLOW_BYTES: u64 = 64 << 20;
 const FOLLOW_INTERVAL_MIN_MS: u64 = 2_000;
+/// The smallest part of an upload that S3 accepts.
+const PART_BYTES_MIN: usize = 5 << 20;
 /// Entries before the end of the archive that the log keeps. A new leader reads the last one to compare it, and
 /// recovery turns the oldest entry into the start of the log.
 const KEPT_BEFORE_END: u64 = 2;
@@ -93,7 +95,7 @@ enum Stage {
 }
 
 pub(super) struct Backup {
-    settings: Arc<Settings>,
+    pub(super) settings: Arc<Settings>,
     writes: Writes,
     directory: ListedDirectory,
     /// A number for the names of objects. It begins at random, and rises with each run of uploads, and with each jump or
@@ -401,7 +403,12 @@ fn propose_nothing(node: &mut Node) -> bool {
 impl Node {
     /// Turns the continuous backup on. Call it before the first turn and after the wall clock is set. The driver must
     /// then poll `Queue::Archive`.
-    pub fn back_up(&mut self, settings: Settings) {
+    pub fn back_up(&mut self, mut settings: Settings) {
+        // Several segments and a part can be in memory at once, each in two forms.
+        let share = |bytes: usize| self.memory_budget().share(bytes as u64) as usize;
+        settings.segment_bytes = share(settings.segment_bytes);
+        settings.part_bytes =
+            share(settings.part_bytes).max(settings.part_bytes.min(PART_BYTES_MIN));
         let mut backup = Box::new(Backup {
             marks: Marks::new(Jumps::new(self.unix_ms(), settings.retention_ms)),
             settings: Arc::new(settings),

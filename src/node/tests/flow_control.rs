@@ -1,6 +1,7 @@
 //! A member whose disk cannot keep up with the writes of the other members' clients.
 
 use super::cluster::Net;
+use crate::archive::{Recipients, Settings};
 use crate::node::MemoryBudget;
 use crate::raft::NodeId;
 
@@ -78,4 +79,17 @@ fn followers_throttle_their_clients_while_the_leader_is_choked() {
     net.run(80);
     assert!(net.outcome(follower, id).is_some(), "the write itself is not deferred");
     assert!(!net.node(follower).is_choked(), "the notice expires");
+}
+
+#[test]
+fn segments_and_parts_of_the_backup_shrink_with_the_memory_budget() {
+    let mib = [4_096, 256, 128].map(|limit: u64| {
+        let (mut net, leader, _) = Net::with_value("a", "1");
+        let node = net.node(leader);
+        node.set_memory_budget(MemoryBudget { limit_bytes: limit << 20, used_bytes: 0 });
+        node.back_up(Settings::new(Recipients::default(), 1_000));
+        let settings = &node.backup.as_ref().unwrap().settings;
+        (settings.segment_bytes / MIB, settings.part_bytes / MIB)
+    });
+    assert_eq!(mib, [(16, 8), (4, 5), (2, 5)]);
 }
