@@ -356,6 +356,8 @@ fn public_key(file: &[u8]) -> Option<Vec<u8>> {
 
 /// An invalid token is checked only once in this time. It may become valid later.
 const REJECTED_MS: u64 = 100;
+/// The cost of parsing a byte of the header, which anybody can fill with JSON.
+const TOKEN_BYTE_COST: u64 = 30;
 
 /// Cache of verified tokens, so that each signature is checked only once.
 #[derive(Default)]
@@ -370,6 +372,13 @@ pub struct Verified {
 }
 
 impl Verified {
+    /// Whether [`Verified::identify`] would check no signature.
+    pub(crate) fn knows(&self, token: &str, unix_ms: u64) -> bool {
+        self.by_token.contains_key(token)
+            || (self.rejected.1 == unix_ms / REJECTED_MS
+                && self.rejected.0.contains(&self.by_token.hasher().hash_one(token)))
+    }
+
     /// Returns the token's identity if the token is valid and has not expired.
     pub fn identify(&mut self, jwt: &Jwt, token: &str, unix_ms: u64) -> Option<Identity> {
         if let Some((who, ends_ms)) = self.by_token.get(token) {
@@ -383,7 +392,7 @@ impl Verified {
         if self.rejected.0.contains(&hash) {
             return None;
         }
-        self.cost += jwt.method.verifying_cost() + token.len() as u64;
+        self.cost += jwt.method.verifying_cost() + token.len() as u64 * TOKEN_BYTE_COST;
         let Some((who, ends_ms)) = jwt.verify(token, unix_ms) else {
             if self.rejected.0.len() < VERIFIED_MAX {
                 self.rejected.0.insert(hash);

@@ -283,10 +283,18 @@ impl Core {
         let mut credentials =
             if is_enabled { connection.credentials(caller.stream) } else { Credentials::default() };
         if is_audited {
-            self.identify(connection, caller.stream);
+            self.identify_now(connection, caller.stream);
             credentials.client = Some(connection.client.clone());
         }
         credentials
+    }
+
+    /// Whether the call on `stream` has a new JWT, and this turn has checked enough signatures outside the scheduler's queues.
+    #[inline]
+    pub(super) fn defers_token(&self, connection: &Connection, stream: StreamId) -> bool {
+        let token = || connection.credentials.get(&stream).and_then(|it| it.token.as_deref());
+        self.scheduler.token_cost >= limits::TOKEN_COST_MAX
+            && token().is_some_and(|it| !self.auth.verified.knows(it, self.unix_ms()))
     }
 
     /// Identifies the caller by token or client certificate. Returns `None` without credentials, or if auth is
@@ -311,9 +319,8 @@ impl Core {
                 // A JWT carries the auth revision of its login, so a later change of permissions can make it stale.
                 TokenKind::Jwt(jwt) => {
                     let who = self.auth.verified.identify(jwt, token, unix_ms);
-                    // The first check of a token is usually on arrival, before its call is scheduled.
                     let cost = std::mem::take(&mut self.auth.verified.cost);
-                    self.scheduler.received += cost;
+                    self.scheduler.token_cost += cost;
                     self.node.applier.store.charge(cost);
                     who
                 }

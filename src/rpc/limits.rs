@@ -61,6 +61,8 @@ pub const CREDIT_CALLS_MAX: u16 = 4_096;
 /// Once the input before a turn has cost this much, only modest connections are read. At the second limit, none is.
 pub const BUSY_INPUT_COST_MAX: u64 = 2 * TURN_COST;
 pub const INPUT_COST_MAX: u64 = 3 * TURN_COST;
+/// Once the signatures of JWTs have cost this much in a turn, calls with further new ones wait for the scheduler.
+pub const TOKEN_COST_MAX: u64 = 1_000_000;
 /// The scheduler serves one flow up to this cost before it turns to the next. It equals 250 times [`CALL_COST`].
 pub const QUANTUM_COST: u64 = 500_000;
 /// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is

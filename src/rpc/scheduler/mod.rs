@@ -79,6 +79,8 @@ pub(crate) struct Scheduler {
     spent: u64,
     /// The cost of receiving the input since the last turn.
     pub received: u64,
+    /// The cost of checking JWTs since the last turn.
+    pub token_cost: u64,
     pub window: WriteWindow,
 }
 
@@ -153,12 +155,30 @@ impl Core {
     ) {
         let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
         match Class::of_call(caller.method, message.len(), decoded.as_ref()) {
+            class if self.waits_for_signature(connections, caller) => {
+                let class = class.unwrap_or(Class::Scan);
+                self.enqueue(connections, class, caller, Work::Call(message, decoded));
+            }
             Some(class) if self.may_start(connections, caller.connection, class) => {
                 self.start_call(connections, class, caller, message, decoded);
             }
             Some(class) => self.enqueue(connections, class, caller, Work::Call(message, decoded)),
             None => self.serve(connections, caller, message, decoded),
         }
+    }
+
+    /// Whether a unary call must wait although its resource is free, because its JWT is not checked on arrival.
+    #[inline]
+    pub(crate) fn waits_for_signature(
+        &self,
+        connections: &mut Connections,
+        caller: Caller,
+    ) -> bool {
+        self.scheduler.token_cost > 0
+            && caller.method != Method::HealthCheck
+            && connections
+                .get(caller.connection)
+                .is_some_and(|it| self.defers_token(it, caller.stream))
     }
 
     /// Serves a read from the applied state, or queues it.
@@ -272,8 +292,9 @@ impl Core {
             let cost = if is_cheap { message.len() as u64 } else { caller.cost.into() };
             self.scheduler.window.add_costly(cost.min(limits::WRITE_WINDOW_COST), self.now_ms);
         }
+        let before = self.scheduler.token_cost;
         self.serve(connections, caller, message, decoded);
-        caller.cost.into()
+        u64::from(caller.cost) + self.scheduler.token_cost - before
     }
 
     /// Runs `work`, charges it to this turn, and returns its cost.
@@ -329,7 +350,7 @@ impl Core {
         self.scheduler.offer_streams();
         self.offer_tasks();
         self.run_queue(connections, Class::Read);
-        (self.scheduler.spent, self.scheduler.received) = (0, 0);
+        (self.scheduler.spent, self.scheduler.received, self.scheduler.token_cost) = (0, 0, 0);
     }
 
     /// Returns the flows whose obstacle is gone to their queues.

@@ -216,7 +216,7 @@ impl Core {
     ) {
         let credentials = &connection.credentials(stream);
         let (key, header) = (StreamKey::new(connection.id, stream), self.current_header());
-        self.identify(connection, stream);
+        self.identify_now(connection, stream);
         // The memory for a new watcher, if it may have that.
         let bytes = match &request.request_union {
             Some(RequestUnion::CreateRequest(it)) => {

@@ -276,20 +276,35 @@ fn deferred_response_of_a_modest_write_passes_the_lists_of_others() {
 }
 
 #[test]
-fn invalid_tokens_are_checked_once_and_count_towards_the_input_of_a_turn() {
+fn unknown_tokens_are_checked_in_the_scheduler_and_invalid_ones_only_once() {
     let Flood { mut fixture, mut peers, .. } = Flood::new(1);
     fixture.secure();
     let key = include_bytes!("../../../tests/wire/keys/p256.pem");
     let jwt = Arc::new(Jwt::new("ES256", None, Some(key), 300).unwrap());
     fixture.server.auth_options_mut().tokens = TokenKind::Jwt(jwt);
-    let mut is_read_after = |count: usize, step: usize| {
-        fixture.settle();
-        for n in 0..count {
-            let token = format!("a.b.{}", n * step);
-            let stream = peers[0].open(&mut fixture, PUT, &[(b"token", token.as_bytes())]);
+    let cost = |fixture: &Fixture| fixture.server.node().applier.store.cost();
+    let invalid = "etcdserver: invalid auth token";
+    // The path, whether all tokens differ, the most that their calls may cost, and the error of the last one.
+    for (path, step, cost_max, error) in [
+        (PUT, 0, 300_000, invalid),
+        (PUT, 1, 60_000_000, invalid),
+        (RANGE, 1, 60_000_000, invalid),
+        ("/v3electionpb.Election/Leader", 1, 3_000_000, "etcdserver: too many requests"),
+    ] {
+        let (first, mut stream) = (cost(&fixture), 0);
+        for n in 0..400 {
+            let token = format!("{path}.b.{}", n * step);
+            stream = peers[0].open(&mut fixture, path, &[(b"token", token.as_bytes())]);
             peers[0].message(&mut fixture, stream, &put("a", vec![]), true);
         }
-        fixture.server.wants_read(peers[0].id)
-    };
-    assert_eq!([is_read_after(200, 0), is_read_after(200, 1)], [true, false]);
+        assert!(cost(&fixture) - first < 2_000_000, "{path} on arrival");
+        for _ in 0..40 {
+            let before = cost(&fixture);
+            fixture.turn();
+            assert!(cost(&fixture) - before < 10_000_000, "{path} in a turn");
+        }
+        peers[0].take(&mut fixture);
+        assert_eq!(peers[0].status(stream).1, error, "{path}");
+        assert!(cost(&fixture) - first < cost_max, "{path}");
+    }
 }

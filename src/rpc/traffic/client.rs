@@ -77,9 +77,17 @@ fn host_of(address: &str) -> &str {
 pub type Identified = Option<(bool, bool, Option<Rc<str>>)>;
 
 impl Core {
-    /// Sets `connection.client` to the client of the call on `stream`. Calls mostly have the same one as the call before.
+    /// Like [`Core::identify_now`], but a call whose token must wait counts for the connection's last client.
     #[inline]
     pub(in crate::rpc) fn identify(&mut self, connection: &mut Connection, stream: StreamId) {
+        if !self.defers_token(connection, stream) {
+            self.identify_now(connection, stream);
+        }
+    }
+
+    /// Sets `connection.client` to the client of the call on `stream`. Calls mostly have the same one as the call before.
+    #[inline]
+    pub(in crate::rpc) fn identify_now(&mut self, connection: &mut Connection, stream: StreamId) {
         let is_on = self.is_auth_enabled();
         let credentials = connection.credentials.get(&stream).filter(|_| is_on);
         let by_gateway = credentials.is_some_and(|it| it.by_gateway);

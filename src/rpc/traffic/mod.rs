@@ -95,7 +95,7 @@ impl Core {
         if is_unknown || self.node.audit_log().is_none() {
             return;
         }
-        self.identify(connection, stream);
+        self.identify_now(connection, stream);
         let (unix_ms, revision) = (self.unix_ms(), self.node.applier.mvcc.current_revision());
         let message = connection.audited.get(&stream).map_or(&[][..], |message| message);
         let Target { key, range_end, name } = Target::of(method, message);

@@ -523,7 +523,18 @@ impl Core {
             caller = self.after_waiting(caller, client_deadline_ms);
         }
         let is_large = arrived.is_some() || message.len() > LARGE_REQUEST_BYTES;
+        // These calls have no queue in which their token could wait.
+        let is_unscheduled = matches!(
+            method,
+            Method::RangeStream | Method::Snapshot | Method::Leader | Method::Observe
+        );
+        if is_unscheduled {
+            self.identify(connection, stream);
+        }
         let result = match method {
+            _ if is_unscheduled && self.defers_token(connection, stream) => {
+                Err(error::TOO_MANY_REQUESTS)
+            }
             Method::RangeStream => self.range_stream(connections, caller, message),
             Method::Snapshot => self.snapshot(connections, caller, message),
             Method::HealthWatch => self.health_watch(connections, caller, message),

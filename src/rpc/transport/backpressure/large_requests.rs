@@ -328,6 +328,7 @@ impl Core {
             || self.scheduler.has_large_writes()
             || decoded.as_ref().is_some_and(DecodedRequest::is_long_txn);
         if !must_wait
+            && !self.waits_for_signature(connections, caller)
             && self.node.has_room_for(message.len())
             && self.may_start(connections, caller.connection, Class::LargeWrite)
         {
