@@ -162,6 +162,8 @@ pub const CONNECTION_LARGE_RANGES: usize = 2;
 pub const LARGE_RESPONSES_BYTES_MAX: usize = 16 << 20;
 pub const LARGE_RESPONSES_SHARE_MIN_BYTES: usize = 64 * LARGE_RESPONSE_BYTES;
 pub const LARGE_RESPONSE_BYTES: usize = 4 << 10;
+/// Beyond this, a connection that alone has more than [`LARGE_RESPONSES_BYTES_MAX`] is closed.
+pub const LARGE_RESPONSES_EVICTED_BYTES: usize = 192 << 20;
 
 /// The memory of all lists that are being sorted. Sorted ones that are not read have the same limit, and one more list for
 /// each connection.

@@ -384,6 +384,7 @@ impl Server {
             self.end_streams_without_leader();
         }
         self.connections.timeout(now_ms);
+        self.evict_large_responses();
         if self.connections.output.bytes() > self.core.node.memory_budget().held_bytes_max() {
             self.evict();
         }

@@ -213,7 +213,7 @@ fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_m
     let mut flood = Flood::new(7);
     flood.time(0, PUT, &put("a", vec![1; 1_000]));
     flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 30, used_bytes: 0 });
-    (0..6).for_each(|n| flood.call(n, TXN, &nested_reads()));
+    (0..7).for_each(|n| flood.call(n, TXN, &nested_reads()));
     let Flood { fixture, .. } = &mut flood;
     let mut started_after = |turns: usize| {
         for _ in 0..turns {
@@ -224,7 +224,8 @@ fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_m
         fixture.server.core.scheduler.streams.large_ranges()
     };
     assert!((1..=2).contains(&started_after(45)));
-    assert_eq!(started_after(300), 6, "unread responses must not stop the others");
+    assert_eq!(started_after(400), 4, "the connections of the others are closed");
+    assert!(!fixture.server.core.scheduler.has_large_writes(), "unread responses must stop none");
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 
 use rustc_hash::FxHashMap;
 
-use crate::rpc::Server;
 use crate::rpc::transport::connection::{ConnId, Connection};
+use crate::rpc::{Server, limits};
 
 impl Connection {
     fn held_bytes(&self) -> usize {
@@ -21,6 +21,25 @@ impl Connection {
 }
 
 impl Server {
+    /// Closes the connection whose large responses take the most, if all of them take far too much. A large budget would
+    /// allow that, but only transactions of very many operations get there.
+    pub(in crate::rpc) fn evict_large_responses(&mut self) {
+        if self.connections.large_responses.bytes() <= limits::LARGE_RESPONSES_EVICTED_BYTES {
+            return;
+        }
+        let most = self.connections.iter().max_by_key(|it| it.large_responses.bytes());
+        if let Some(connection) =
+            most.filter(|it| it.large_responses.bytes() > limits::LARGE_RESPONSES_BYTES_MAX)
+        {
+            tracing::warn!(
+                client = connection.client.host(),
+                bytes = connection.large_responses.bytes(),
+                "unread responses of transactions take too much memory, so the connection that holds the most is closed"
+            );
+            self.abort(connection.id);
+        }
+    }
+
     /// Call this after each measurement while memory is tight, and when the unsent output alone is above the limit.
     pub(in crate::rpc) fn evict(&mut self) {
         let budget = self.core.node.memory_budget();
