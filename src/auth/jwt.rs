@@ -170,13 +170,13 @@ impl Jwt {
             serde_json::from_slice::<serde_json::Map<String, Value>>(&bytes).ok()
         };
         // The token must not choose the algorithm, or it could name `none`.
-        if object(head)?.get("alg")?.as_str()? != self.method.name {
-            return None;
-        }
         if !self.verifying.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
-        // The claims are parsed only now that the signature has proved their origin.
+        // JSON is parsed only now that the signature has proved its origin, because it can take a hundred times its size.
+        if object(head)?.get("alg")?.as_str()? != self.method.name {
+            return None;
+        }
         let claims = object(claims)?;
         // Time claims are in seconds and may be fractional.
         let time_ms = |name: &str| match claims.get(name) {
@@ -356,8 +356,8 @@ fn public_key(file: &[u8]) -> Option<Vec<u8>> {
 
 /// An invalid token is checked only once in this time. It may become valid later.
 const REJECTED_MS: u64 = 100;
-/// The cost of parsing a byte of the header, which anybody can fill with JSON.
-const TOKEN_BYTE_COST: u64 = 30;
+/// The cost of hashing a byte of a token.
+const TOKEN_BYTE_COST: u64 = 4;
 
 /// Cache of verified tokens, so that each signature is checked only once.
 #[derive(Default)]
