@@ -10,12 +10,13 @@ use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthenticateRequest,
-    LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+    Compare, LeaseGrantRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use crate::proto::ringdpb::{HistoryRequest, TopRequest};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::rpc::access::TokenKind;
 use crate::rpc::limits;
+use crate::rpc::scheduler::Class;
 
 fn txn(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { success, ..Default::default() }
@@ -308,4 +309,19 @@ fn unknown_tokens_are_checked_in_the_scheduler_and_invalid_ones_only_once() {
         assert_eq!(peers[0].status(stream).1, error, "{path}");
         assert!(cost(&fixture) - first < cost_max, "{path}");
     }
+}
+
+#[test]
+fn large_inspect_requests_wait_like_small_ones() {
+    let history = HistoryRequest { key: vec![1; 5_000].into(), ..Default::default() };
+    // Top does not know field 64, and skips it.
+    let padded = Compare { range_end: history.key.clone(), ..Default::default() };
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    for _ in 0..20 {
+        peers[0].call(&mut fixture, "/ringdpb.Inspect/History", &history);
+        peers[0].call(&mut fixture, "/ringdpb.Inspect/Top", &padded);
+    }
+    let flows = &fixture.server.connections.get(peers[0].id).unwrap().flows;
+    assert!(flows.get(Class::History).len() >= 20 - limits::SCANS_MAX);
+    assert!(flows.get(Class::Other).len() >= 19);
 }

@@ -22,6 +22,7 @@ use super::budget::{Budget, LargeRequest, Stage};
 use crate::grpc::Code;
 use crate::h2::StreamId;
 use crate::node::LARGE_REQUEST_BYTES;
+use crate::rpc::method::Method;
 use crate::rpc::scheduler::Class;
 use crate::rpc::scheduler::job::Work;
 use crate::rpc::services::kv::decode::DecodedRequest;
@@ -317,8 +318,10 @@ impl Core {
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
         let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
         let is_overdue = client_deadline_ms <= self.now_ms;
-        // Reads need no room in the log.
-        if !is_overdue && Class::of_call(caller.method, message.len(), decoded.as_ref()).is_none() {
+        // Reads need no room in the log. As large writes, they would escape the limits of their own class.
+        let is_read = matches!(caller.method, Method::Usage | Method::History | Method::Top)
+            || Class::of_call(caller.method, message.len(), decoded.as_ref()).is_none();
+        if !is_overdue && is_read {
             return self.call(connections, caller, message, decoded);
         }
         // Do not overtake complete requests that already wait. If the socket was held, a cancellation may still be
