@@ -312,6 +312,17 @@ fn unknown_tokens_are_checked_in_the_scheduler_and_invalid_ones_only_once() {
 }
 
 #[test]
+fn large_requests_that_do_not_write_wait_like_small_ones() {
+    // Status does not know field 64, and skips it.
+    let padded = Compare { range_end: vec![1; 5_000].into(), ..Default::default() };
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    fixture.server.core.scheduler.charge(limits::TURN_COST);
+    peers[0].call(&mut fixture, "/etcdserverpb.Maintenance/Status", &padded);
+    let flows = &fixture.server.connections.get(peers[0].id).unwrap().flows;
+    assert_eq!(flows.get(Class::Other).len(), 1);
+}
+
+#[test]
 fn large_inspect_requests_wait_like_small_ones() {
     let history = HistoryRequest { key: vec![1; 5_000].into(), ..Default::default() };
     // Top does not know field 64, and skips it.

@@ -318,10 +318,12 @@ impl Core {
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
         let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
         let is_overdue = client_deadline_ms <= self.now_ms;
-        // Reads need no room in the log. As large writes, they would escape the limits of their own class.
-        let is_read = matches!(caller.method, Method::Usage | Method::History | Method::Top)
-            || Class::of_call(caller.method, message.len(), decoded.as_ref()).is_none();
-        if !is_overdue && is_read {
+        // Other calls need no room in the log. As large writes, they would escape the limits of their own class.
+        let is_write =
+            matches!(caller.method, Method::Alarm | Method::MemberAdd | Method::MemberUpdate)
+                || Class::of_call(caller.method, message.len(), decoded.as_ref())
+                    .is_some_and(Class::is_write);
+        if !is_overdue && !is_write {
             return self.call(connections, caller, message, decoded);
         }
         // Do not overtake complete requests that already wait. If the socket was held, a cancellation may still be
