@@ -258,7 +258,7 @@ pub const PASSWORDS_IN_FLIGHT_MAX: usize = 2;
 
 /// Interval for checking the deadlines of pending calls.
 pub const DEADLINE_SCAN_MS: u64 = 100;
-/// That check also frees cancelled reads. It runs earlier once reads with this much memory have arrived.
+/// That check also frees the requests of cancelled calls. It runs earlier once requests of this size have been kept.
 pub const UNSCANNED_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum total size of the headers of an HTTP/1.1 request (Go's `DefaultMaxHeaderBytes`).

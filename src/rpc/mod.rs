@@ -166,6 +166,8 @@ struct Core {
     /// The time of the latest turn, for read jobs that have waited in a queue.
     turn_ms: Arc<AtomicU64>,
     next_scan_ms: u64,
+    /// The memory of the requests that were kept since the last scan. Those of cancelled calls count nowhere else.
+    unscanned_bytes: usize,
     /// The current monotonic time, as last passed in by the event loop. The server reads no clock for it.
     now_ms: u64,
     /// Wall-clock offset: `unix_ms_at_zero + now_ms` is the Unix time in milliseconds.
@@ -211,6 +213,7 @@ impl Server {
                 damage: Cell::new(None),
                 turn_ms: Arc::default(),
                 next_scan_ms: now_ms,
+                unscanned_bytes: 0,
                 now_ms,
                 unix_ms_at_zero: 0,
                 needs_turn: false,
@@ -228,7 +231,7 @@ impl Server {
         let waiting = budget.client_share(limits::WAITING_CALLS_BYTES_MAX);
         self.connections.waiting.set_limit(waiting);
         self.connections.unary_calls.set_limit(waiting);
-        self.connections.waiting_reads.set_limit(waiting);
+        self.connections.kept_requests.set_limit(waiting);
         self.connections.renewals.set_limit(limits::RENEWALS_BYTES_MAX);
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);

@@ -77,8 +77,6 @@ pub struct Reads {
     /// Reads whose read index request was lost, and must be repeated. They are included in the read index request of
     /// the next event-loop iteration. Unlike newly arrived reads, they do not wake the event loop.
     lost: Vec<Read>,
-    /// The memory of the large reads that have arrived since [`Reads::expire`]. Those that were cancelled count nowhere else.
-    pub unscanned_bytes: usize,
 }
 
 impl Reads {
@@ -92,12 +90,6 @@ impl Reads {
         // was acknowledged before this read arrived.
         self.new.push(read);
         Ok(())
-    }
-
-    /// Whether the last read that has arrived is that of `caller`.
-    pub fn is_newest(&self, caller: Caller) -> bool {
-        let newest = self.new.last().and_then(Read::caller);
-        newest.is_some_and(|it| (it.connection, it.stream) == (caller.connection, caller.stream))
     }
 
     fn len(&self) -> usize {
@@ -147,7 +139,6 @@ impl Reads {
     pub fn expire(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Read> {
         // `new` needs no scan: its reads move to `asked` in the next iteration.
         let mut late = Vec::new();
-        self.unscanned_bytes = 0;
         for reads in self.asked.iter_mut().map(|(_, reads)| reads).chain([&mut self.lost]) {
             reads.retain(|read| read.is_awaited(connections));
             late.extend(reads.extract_if(.., |read| read.deadline_ms() <= now_ms));
@@ -173,14 +164,14 @@ impl Core {
 
     /// Serves the batch of reads whose read index has been applied.
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
-        let has_large = connections.waiting_reads.bytes() > 0;
+        let has_large = connections.kept_requests.bytes() > 0;
         for read in self.reads.reached(context) {
             // From here on, the scheduler counts it. It may wait for window updates, so the socket must be read.
             if has_large
                 && let Read::Range(caller, _) | Read::Txn(caller, _) = &read
                 && let Some(connection) = connections.touch(caller.connection)
             {
-                connection.waiting_reads.remove(caller.stream);
+                connection.kept_requests.remove(caller.stream);
             }
             self.schedule_read(connections, read);
         }

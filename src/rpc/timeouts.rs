@@ -15,10 +15,10 @@ impl Core {
     /// Fails the calls whose deadline has passed. Their proposals may still be applied later.
     pub(crate) fn expire(&mut self, connections: &mut Connections, now_ms: u64) {
         // The scan visits every pending call, so it runs at intervals and not in every iteration.
-        if now_ms < self.next_scan_ms && self.reads.unscanned_bytes < limits::UNSCANNED_BYTES_MAX {
+        if now_ms < self.next_scan_ms && self.unscanned_bytes < limits::UNSCANNED_BYTES_MAX {
             return;
         }
-        self.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
+        (self.next_scan_ms, self.unscanned_bytes) = (now_ms + limits::DEADLINE_SCAN_MS, 0);
         let mut late: Vec<(Caller, RpcError)> = Vec::new();
         let node = &mut self.node;
         self.proposals.retain(|id, proposal| {
@@ -57,7 +57,7 @@ impl Core {
             }
             !over
         });
-        let given_up = self.auth.passwords.expire(now_ms);
+        let given_up = self.auth.passwords.expire(connections, now_ms);
         late.extend(given_up.into_iter().map(|caller| (caller, error::TIMEOUT)));
         // The limits on open calls bound these queues only if ended calls leave them.
         self.locks.searches.waiting.retain(|caller| caller.waits(connections));

@@ -102,17 +102,21 @@ impl Core {
         }
         let credentials = &self.credentials(connections, caller);
         let bytes = message.len() + decoded.as_ref().map_or(0, DecodedRequest::parts_bytes);
+        let proposals = self.proposals.len();
         match self.unary(connections, credentials, caller, message, decoded) {
             UnaryResult::Now(result) => self.reply(connections, caller, result),
             UnaryResult::Range(range) => {
                 self.schedule_read(connections, Read::Range(caller, range))
             }
             UnaryResult::Txn(txn) => self.schedule_read(connections, Read::Txn(caller, txn)),
-            UnaryResult::Later if bytes > limits::CALL_BYTES && self.reads.is_newest(caller) => {
+            // The node counts a request that is proposed. Any other one may be kept, whatever its call waits for.
+            UnaryResult::Later
+                if bytes > limits::CALL_BYTES && self.proposals.len() == proposals =>
+            {
                 if let Some(connection) = connections.touch(caller.connection) {
-                    connection.waiting_reads.insert(caller.stream, bytes);
+                    connection.kept_requests.insert(caller.stream, bytes);
                 }
-                self.reads.unscanned_bytes += bytes;
+                self.unscanned_bytes += bytes;
             }
             UnaryResult::Later => {}
         }

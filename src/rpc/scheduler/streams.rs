@@ -197,7 +197,7 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return Ok(SliceStatus::Finished);
         };
-        if connection.flows.is_full() || connection.waiting_reads.share.is_beyond_fair_share() {
+        if connection.flows.is_full() || connection.kept_requests.share.is_beyond_fair_share() {
             return Ok(SliceStatus::Waits);
         }
         let message = connection.next_message(stream);

@@ -105,8 +105,9 @@ impl Passwords {
         next
     }
 
-    /// Removes the calls whose deadline has passed, and returns their callers.
-    pub fn expire(&mut self, now_ms: u64) -> Vec<Caller> {
+    /// Drops the calls that have ended. Removes those whose deadline has passed, and returns their callers.
+    pub fn expire(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Caller> {
+        self.waiting.retain(|_, (caller, _)| caller.waits(connections));
         match self.queued {
             0 => self.queue = FairQueue::default(),
             _ => self.queue.forget_idle(),

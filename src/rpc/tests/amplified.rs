@@ -191,7 +191,7 @@ fn connection_is_not_read_while_its_large_reads_wait_for_their_read_index() {
         assert!((0..[12, 300, 12][kind]).find(is_stopped).is_some(), "{kind}");
         (0..10).for_each(|_| fixture.settle());
         assert_eq!(is_read(&mut fixture), [true; 2]);
-        assert_eq!(fixture.server.connections.waiting_reads.bytes(), 0);
+        assert_eq!(fixture.server.connections.kept_requests.bytes(), 0);
     }
 }
 

@@ -6,7 +6,9 @@ use prost::Message;
 use super::fixture::{Fixture, frame};
 use super::flood::{Flood, PUT, RANGE, put};
 use crate::auth::password::Op;
-use crate::proto::etcdserverpb::{AuthenticateRequest, CompactionRequest, RangeRequest};
+use crate::proto::etcdserverpb::{
+    AuthUserAddRequest, AuthenticateRequest, CompactionRequest, RangeRequest,
+};
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::{ListenerKind, limits};
 
@@ -130,4 +132,26 @@ fn cancelled_large_reads_do_not_wait_for_the_periodic_scan() {
         fixture.server.core.reads.is_empty()
     };
     assert!((0..12).filter(is_dropped).count() >= 2);
+}
+
+#[test]
+fn large_calls_that_wait_for_a_password_count_until_they_end() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    let user = AuthUserAddRequest {
+        name: "a".repeat(900_000),
+        password: "a".into(),
+        ..Default::default()
+    };
+    let streams = [(); 5].map(|()| {
+        let stream = peers[0].call(&mut fixture, "/etcdserverpb.Auth/UserAdd", &user);
+        fixture.server.turn(fixture.now_ms).unwrap();
+        stream
+    });
+    assert!(fixture.server.connections.kept_requests.bytes() > 4_500_000);
+    for stream in streams {
+        peers[0].send(&mut fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
+    }
+    fixture.server.turn(fixture.now_ms + limits::DEADLINE_SCAN_MS).unwrap();
+    assert_eq!(fixture.server.connections.kept_requests.bytes(), 0);
+    assert!(fixture.server.core.auth.passwords.is_empty());
 }

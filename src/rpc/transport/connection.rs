@@ -279,8 +279,8 @@ pub struct Connection {
     waiting: Share,
     /// The memory of the unanswered lease renewals, also those of ended streams.
     pub(crate) renewals: Share,
-    /// The large requests that wait for a read index, or for their password to be checked.
-    pub(crate) waiting_reads: CallShares,
+    /// The large requests of the calls that wait for anything but the scheduler and the log, such as a read index.
+    pub(crate) kept_requests: CallShares,
     /// The memory of the responses that are produced step by step, without their unsent output.
     pub(crate) large_responses: Share,
     /// The memory of the open streams and the watchers, as last counted.
@@ -400,7 +400,7 @@ impl Connection {
         });
         takes_more
             && !self.closing
-            && !self.waiting_reads.share.is_beyond_fair_share()
+            && !self.kept_requests.share.is_beyond_fair_share()
             && self.flows.takes_input(self.unary_calls(), calls_max)
     }
 
@@ -523,7 +523,7 @@ impl Connection {
             self.audited.remove(&stream);
         }
         self.flows.remove(stream);
-        self.waiting_reads.remove(stream);
+        self.kept_requests.remove(stream);
         if !self.credentials.is_empty()
             && let Some(credentials) = self.credentials.remove(&stream)
         {
@@ -667,7 +667,7 @@ pub struct Connections {
     pub(super) aborted: Vec<ConnId>,
     pub unary_calls: Total,
     pub renewals: Total,
-    pub waiting_reads: Total,
+    pub kept_requests: Total,
     pub large_responses: Total,
 }
 
@@ -694,7 +694,7 @@ impl Connections {
             waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
             renewals: self.renewals.share(),
-            waiting_reads: CallShares::new(&self.waiting_reads),
+            kept_requests: CallShares::new(&self.kept_requests),
             large_responses: self.large_responses.share(),
             key_bytes: 0,
             grants: (0, 0),

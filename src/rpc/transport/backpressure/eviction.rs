@@ -16,7 +16,7 @@ impl Connection {
             + self.large_responses.bytes()
             + self.buffered_bytes
             + self.flows.bytes()
-            + self.waiting_reads.share.bytes()
+            + self.kept_requests.share.bytes()
     }
 }
 
