@@ -27,6 +27,7 @@ pub(crate) mod memory_disks;
 mod message;
 mod requests;
 mod snapshot;
+mod stopwatch;
 #[cfg(test)]
 mod tests;
 
@@ -63,6 +64,7 @@ pub use requests::lease_requests::LeaseResponse;
 pub use requests::prefetch::{PageLoad, PageWait};
 pub use requests::proposals::ProposeError;
 pub use snapshot::{Arriving, ImportParams, SnapshotCounts, SnapshotOp, Transferred};
+pub(crate) use stopwatch::{Lap, Stopwatch};
 
 use crate::apply::{Applier, FOUNDING_INDEX, Notice, Outcome, Slices};
 use crate::mvcc::MvccError;

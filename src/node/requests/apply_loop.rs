@@ -4,7 +4,7 @@ use crate::apply::{Slices, envelope};
 use crate::node::limits::{
     APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE,
 };
-use crate::node::{Node, Output};
+use crate::node::{Lap, Node, Output, Stopwatch};
 use crate::raft::{EntryKind, LogIndex};
 use crate::store::Corruption;
 
@@ -16,7 +16,7 @@ impl Node {
         output: &mut Output,
     ) -> Result<bool, Corruption> {
         let (mut applied, mut bytes) = (0, 0);
-        let cost_max = self.applier.store.cost() + APPLY_COST_MAX;
+        let mut cost_max = self.applier.store.cost() + APPLY_COST_MAX;
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
         let open = self.requests.proposals.len().max(self.requests.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
@@ -28,6 +28,7 @@ impl Node {
         self.applier.mvcc.share_responses(open);
         let dated_to = self.date_commits();
         let is_held = self.waits_for_checkpoint();
+        let mut lap = None;
         while !is_changed
             && !is_held
             && self.has_applicable_entry()
@@ -46,6 +47,7 @@ impl Node {
                 self.applier.forget_members()?;
             }
             let term_before = self.applier.applied_term();
+            let lap = lap.get_or_insert_with(|| self.start_lap());
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     let Some(outcome) = self.apply_request(&entry, now_ms)? else {
@@ -75,7 +77,10 @@ impl Node {
             }
             self.integrity.checksums.add(&self.applier);
             let earlier = std::mem::take(&mut self.requests.entry_cost);
-            self.report_outcome(outcome, earlier + self.applier.store.cost() - cost, output);
+            let estimate = self.applier.store.cost() - cost;
+            let excess = lap.excess(estimate);
+            cost_max = cost_max.saturating_sub(excess);
+            self.report_outcome(outcome, earlier + estimate + excess, output);
         }
         if applied > 0 {
             self.background.loaded(now_ms);
@@ -120,6 +125,16 @@ impl Node {
     /// Sets the work on one entry in a turn. Without a driver for the store's writes, it must be unlimited.
     pub(crate) fn set_slices(&mut self, slices: Slices) {
         self.requests.slices = slices;
+    }
+
+    pub(crate) fn set_stopwatch(&mut self, stopwatch: Stopwatch) {
+        self.requests.stopwatch = stopwatch;
+    }
+
+    /// Begins to measure some work.
+    #[inline]
+    pub(crate) fn start_lap(&self) -> Lap {
+        self.requests.stopwatch.start()
     }
 
     /// Makes every write that can pause do so after work of this `cost`.

@@ -16,8 +16,8 @@ pub(super) mod root_user;
 
 use std::collections::VecDeque;
 
-use super::Refusal;
 use super::limits::APPLY_SLICES;
+use super::{Refusal, Stopwatch};
 use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
 use backlog::Backlog;
@@ -44,6 +44,7 @@ pub(super) struct Requests {
     /// The apply cost so far of an entry that takes several turns.
     entry_cost: u64,
     slices: Slices,
+    stopwatch: Stopwatch,
     pub dedup: Deduplicator,
     pub refusals: Vec<(u64, Refusal)>,
     pub next_id: u64,
@@ -73,6 +74,7 @@ impl Requests {
             outcome_costs: Vec::new(),
             entry_cost: 0,
             slices: APPLY_SLICES,
+            stopwatch: Stopwatch::default(),
             dedup: Deduplicator::default(),
             refusals: Vec::new(),
             next_id: first_id,

@@ -2,6 +2,7 @@
 //!
 //! A unary call starts at once unless the [`Resource`] that it needs is saturated. Otherwise it waits in a flow of its
 //! connection ([`flows`]), and a [`FairQueue`] chooses the next flow. All work is counted in the unit of `store::cost`.
+//! Work that takes far longer than its estimate costs more (`node::Stopwatch`).
 //!
 //! Streamed responses and the requests of streams have a flow too ([`streams`]), and so have long reads ([`tasks`]).
 //! They share the budget of the reads.
@@ -77,6 +78,8 @@ pub(crate) struct Scheduler {
     next_long_txn_ms: u64,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
+    /// The cost that proposing writes has had beyond their estimates since the last turn.
+    write_excess: u64,
     /// The cost of receiving the input since the last turn.
     pub received: u64,
     /// The cost of checking JWTs since the last turn.
@@ -213,7 +216,9 @@ impl Core {
         if !class.is_write() {
             return self.scheduler.spent < limits::TURN_COST;
         }
-        self.scheduler.window.has_room(self.node.unapplied() > 0, self.now_ms) && self.may_propose()
+        self.scheduler.window.has_room(self.node.unapplied() > 0, self.now_ms)
+            && self.scheduler.write_excess < limits::TURN_COST
+            && self.may_propose()
     }
 
     #[inline]
@@ -280,6 +285,9 @@ impl Core {
         }
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
+        let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
+        // Reading the clock would add a hundredth to the cost of a put.
+        let lap = (!is_cheap).then(|| self.node.start_lap());
         if let Some(decoded) = decoded.as_mut().filter(|it| it.is_long_txn()) {
             *decoded = DecodedRequest::of_long_txn(message.clone(), self.options.max_txn_ops);
             self.scheduler.next_long_txn_ms = self.now_ms + limits::LONG_TXN_INTERVAL_MS;
@@ -288,22 +296,25 @@ impl Core {
         }
         if class != Class::Write {
             // The estimate of a new flow is far too high for a write of a few keys.
-            let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
             let cost = if is_cheap { message.len() as u64 } else { caller.cost.into() };
             self.scheduler.window.add_costly(cost.min(limits::WRITE_WINDOW_COST), self.now_ms);
         }
         let before = self.scheduler.token_cost;
         self.serve(connections, caller, message, decoded);
-        u64::from(caller.cost) + self.scheduler.token_cost - before
+        // The estimate of the write is for applying it, which a refused one never is.
+        let excess = lap.map_or(0, |mut it| it.excess(limits::CALL_COST));
+        self.scheduler.write_excess += excess;
+        u64::from(caller.cost) + self.scheduler.token_cost - before + excess
     }
 
     /// Runs `work`, charges it to this turn, and returns its cost.
     #[inline]
     pub(crate) fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
         let total = |core: &Core| core.node.applier.store.cost() + core.json_cost.get();
-        let before = total(self);
+        let (before, spent, mut lap) = (total(self), self.scheduler.spent, self.node.start_lap());
         work(self);
-        let cost = limits::CALL_COST + total(self).saturating_sub(before);
+        let estimate = limits::CALL_COST + total(self).saturating_sub(before);
+        let cost = estimate + lap.excess(estimate + self.scheduler.spent - spent);
         self.scheduler.spent += cost;
         cost
     }
@@ -350,7 +361,8 @@ impl Core {
         self.scheduler.offer_streams();
         self.offer_tasks();
         self.run_queue(connections, Class::Read);
-        (self.scheduler.spent, self.scheduler.received, self.scheduler.token_cost) = (0, 0, 0);
+        let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
+        (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
     }
 
     /// Returns the flows whose obstacle is gone to their queues.

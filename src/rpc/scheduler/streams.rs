@@ -93,9 +93,8 @@ impl Core {
                 return (cost, true);
             }
             keys.rotate_left(1);
-            let (before, json_before) = (self.scheduler.spent, self.json_cost.get());
-            let status = self.feed_stream(connections, key);
-            self.scheduler.spent += self.json_cost.get() - json_before;
+            let before = self.scheduler.spent;
+            let status = self.measure_step(|core| core.feed_stream(connections, key));
             cost += self.scheduler.spent - before;
             waiting = if status == SliceStatus::Waits { waiting + 1 } else { 0 };
             if status == SliceStatus::Finished {
@@ -103,6 +102,16 @@ impl Core {
             }
         }
         (cost, false)
+    }
+
+    /// Runs a step that charges its own estimate, and charges the rest of its cost.
+    fn measure_step(&mut self, step: impl FnOnce(&mut Core) -> SliceStatus) -> SliceStatus {
+        let (before, json_before) = (self.scheduler.spent, self.json_cost.get());
+        let mut lap = self.node.start_lap();
+        let status = step(self);
+        self.scheduler.spent += self.json_cost.get() - json_before;
+        self.scheduler.spent += lap.excess(self.scheduler.spent - before);
+        status
     }
 
     fn remove_stream(&mut self, key: StreamKey) {
@@ -135,7 +144,7 @@ impl Core {
     pub(crate) fn receive_requests(&mut self, connections: &mut Connections, key: StreamKey) {
         let mut status = SliceStatus::More;
         while status == SliceStatus::More && self.may_serve_at_once(connections, key) {
-            status = self.serve_request(connections, key);
+            status = self.measure_step(|core| core.serve_request(connections, key));
         }
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         if status != SliceStatus::Finished {

@@ -26,4 +26,5 @@ mod reflection;
 mod rot;
 mod services;
 mod short_memory;
+mod slow_work;
 mod workers;

@@ -83,6 +83,12 @@ impl Server {
     /// Processes bytes that arrived on a connection.
     pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.now_ms = now_ms;
+        let (before, mut lap) = (self.core.scheduler.received, self.core.node.start_lap());
+        self.parse(id, input, now_ms);
+        self.core.scheduler.received += lap.excess(self.core.scheduler.received - before);
+    }
+
+    fn parse(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.scheduler.received += input.len() as u64;
         self.core.metrics.count(Count::ReceivedBytes, input.len() as u64);
         let Some(connection) = self.connections.touch(id) else { return };

@@ -53,11 +53,19 @@ pub(crate) fn uptime() -> Uptime {
     Uptime { boot: *BOOT, ms: read_ms(libc::CLOCK_BOOTTIME).try_into().unwrap_or(0) }
 }
 
+pub(crate) fn monotonic_ns() -> u64 {
+    read_ns(libc::CLOCK_MONOTONIC) as u64
+}
+
 fn read_ms(clock: libc::clockid_t) -> i64 {
+    read_ns(clock) / 1_000_000
+}
+
+fn read_ns(clock: libc::clockid_t) -> i64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is valid for the call. It cannot fail, because Linux has had both clocks since 2.6.39.
+    // SAFETY: the pointer is valid for the call. It cannot fail, because Linux has had these clocks since 2.6.39.
     unsafe { libc::clock_gettime(clock, &mut time) };
-    time.tv_sec * 1_000 + time.tv_nsec / 1_000_000
+    time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
 /// Wall-clock milliseconds since the Unix epoch. Used for ids that must differ across restarts and for external

@@ -1,0 +1,85 @@
+//! Work that takes far longer than its estimate.
+
+use std::cell::Cell;
+
+use super::flood::{Flood, PUT, RANGE, get, put};
+use crate::node::Stopwatch;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{
+    AuthUserAddRequest, RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest,
+};
+
+/// Each piece of work that is measured takes two milliseconds or more.
+fn slow_flood(connections: usize) -> Flood {
+    thread_local!(static NOW_NS: Cell<u64> = const { Cell::new(0) });
+    let mut flood = Flood::new(connections);
+    let clock = Stopwatch(|| NOW_NS.replace(NOW_NS.get() + 2_000_000));
+    flood.fixture.server.node_mut().set_stopwatch(clock);
+    flood
+}
+
+/// The most by which `count` rises in a turn, together with the input before it. It must reach 100.
+fn most_in_a_turn(flood: &mut Flood, count: impl Fn(&mut Flood) -> usize) -> usize {
+    let (mut most, mut last) = (0, 0);
+    for _ in 0..1_000 {
+        flood.turn();
+        let now = count(flood);
+        most = most.max(now - std::mem::replace(&mut last, now));
+    }
+    assert_eq!(last, 100);
+    most
+}
+
+#[test]
+fn slow_calls_end_the_turn_and_let_others_pass() {
+    for kind in 0..4 {
+        let mut flood = slow_flood(2);
+        let start = |flood: &mut Flood| match kind {
+            0 => flood.call(0, "/etcdserverpb.Maintenance/Status", &StatusRequest {}),
+            1 => flood.call(0, RANGE, &get("a")),
+            2 => flood.call(0, RANGE, &RangeRequest { serializable: true, ..get("a") }),
+            _ => flood.call(0, PUT, &put("a", vec![1])),
+        };
+        (0..100).for_each(|_| start(&mut flood));
+        let most = most_in_a_turn(&mut flood, |it| 100 - it.open.len());
+        assert!(most <= 5, "{kind}: {most}");
+        (0..1_000).for_each(|_| start(&mut flood));
+        flood.expect_modest_client_passes(1);
+    }
+}
+
+#[test]
+fn slow_refusals_of_writes_end_the_turn() {
+    let mut flood = slow_flood(1);
+    let user = AuthUserAddRequest { password: "a".repeat(100), ..Default::default() };
+    let streams = [(); 100]
+        .map(|()| flood.peers[0].call(&mut flood.fixture, "/etcdserverpb.Auth/UserAdd", &user));
+    let refused = |it: &mut Flood| {
+        streams.iter().filter(|stream| it.peers[0].status(**stream).0.is_some()).count()
+    };
+    let most = most_in_a_turn(&mut flood, refused);
+    assert!(most <= 5, "{most}");
+}
+
+#[test]
+fn slow_requests_of_a_stream_end_the_turn() {
+    let mut flood = slow_flood(1);
+    let stream = flood.peers[0].open(&mut flood.fixture, "/etcdserverpb.Watch/Watch", &[]);
+    let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    (0..100).for_each(|_| flood.peers[0].message(&mut flood.fixture, stream, &create, false));
+    let most = most_in_a_turn(&mut flood, |it| it.fixture.server.core.watch.hub.len());
+    assert!(most <= 5, "{most}");
+}
+
+#[test]
+fn slow_input_ends_the_reading_of_sockets() {
+    let Flood { mut fixture, mut peers, .. } = slow_flood(1);
+    let is_stopped = |_: &usize| {
+        peers[0].open(&mut fixture, PUT, &[]);
+        !fixture.server.wants_read(peers[0].id)
+    };
+    assert!((0..12).find(is_stopped).is_some());
+    fixture.turn();
+    assert!(fixture.server.wants_read(peers[0].id));
+}
