@@ -165,6 +165,9 @@ pub const LARGE_RESPONSE_BYTES: usize = 4 << 10;
 /// Beyond this, a connection that alone has more than [`LARGE_RESPONSES_BYTES_MAX`] is closed.
 pub const LARGE_RESPONSES_EVICTED_BYTES: usize = 192 << 20;
 
+/// A read waits for at least this many loads of its pages before it may block the thread instead. Each level of a tree takes one.
+pub const PAGE_LOADS_MIN: u8 = 8;
+
 /// The memory of all lists that are being sorted. Sorted ones that are not read have the same limit, and one more list for
 /// each connection.
 pub const SORTS_BYTES_MAX: usize = 64 << 20;

@@ -107,6 +107,12 @@ impl Node {
         self.now_ms < self.requests.cold.until_ms
     }
 
+    /// Whether reads of many pages should wait. The rest of the next load is for entries and for modest clients.
+    #[inline]
+    pub(crate) fn is_disk_saturated(&self) -> bool {
+        self.requests.cold.wanted.len() >= COLD_PARTS_MAX / 4
+    }
+
     pub fn is_loading(&self, wait: PageWait) -> bool {
         wait.0.is_some_and(|(load, _)| {
             // The load is either still collecting ranges, or in flight.

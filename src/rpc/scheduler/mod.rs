@@ -41,16 +41,19 @@ pub enum Resource {
     Log,
     /// The client must read earlier responses.
     Output,
+    /// The pages of earlier reads must be loaded.
+    Disk,
 }
 
 impl Resource {
-    pub const ALL: [Resource; 3] = [Resource::Cpu, Resource::Log, Resource::Output];
+    pub const ALL: [Resource; 4] = [Resource::Cpu, Resource::Log, Resource::Output, Resource::Disk];
 
     pub fn name(self) -> &'static str {
         match self {
             Resource::Cpu => "cpu",
             Resource::Log => "log",
             Resource::Output => "output",
+            Resource::Disk => "disk",
         }
     }
 }
@@ -242,6 +245,11 @@ impl Core {
         let is_throttled =
             || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.node.is_choked();
         let is_held = match class {
+            Class::Read | Class::Scan => {
+                let waits = self.node.is_disk_saturated()
+                    && (class == Class::Scan || !connection.has_few_calls());
+                return waits.then_some(Resource::Disk);
+            }
             Class::CostlyWrite => is_throttled(),
             Class::Usage => return self.inspect.is_full(Method::Usage).then_some(Resource::Cpu),
             Class::History => {

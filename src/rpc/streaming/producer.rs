@@ -224,6 +224,9 @@ impl Core {
         else {
             return false;
         };
+        if !streamed.is_blocking && self.node.is_disk_saturated() {
+            return false;
+        }
         let trusts_at_ms = streamed.is_client_read.then_some(self.now_ms);
         let probe = |applier: &Applier| {
             producer.probe_slice(&reader_of(applier, streamed.pinned.as_ref(), trusts_at_ms))

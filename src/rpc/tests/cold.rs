@@ -7,6 +7,7 @@ use crate::proto::etcdserverpb::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
     watch_request::RequestUnion,
 };
+use crate::rpc::limits;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -190,4 +191,29 @@ fn watcher_catches_up_on_another_thread_when_pages_are_not_in_memory() {
 fn defragmentation_waits_for_store_pages_from_disk() {
     // It has to read every leaf, to see how full it is.
     expect_loads("/etcdserverpb.Maintenance/Defragment", &(), |_, _| {});
+}
+
+#[test]
+fn read_that_has_waited_in_the_scheduler_still_gets_its_pages_loaded() {
+    let (mut fixture, mut peer) = cold();
+    fixture.server.core.scheduler.charge(limits::TURN_COST);
+    let stream = peer.call(&mut fixture, RANGE, &RangeRequest { serializable: true, ..get(1) });
+    fixture.now_ms += 2_000;
+    assert!(load_for(&mut fixture, &mut peer, stream) > 1);
+}
+
+#[test]
+fn flood_of_cold_reads_waits_for_the_disk_and_leaves_room_for_others() {
+    let list = RangeRequest { range_end: "l".into(), limit: 10, ..get(0) };
+    for request in [get(50), list] {
+        let (mut fixture, mut peer) = cold();
+        let streams = [(); 5_000].map(|()| peer.call(&mut fixture, RANGE, &request));
+        (0..20).for_each(|_| fixture.settle());
+        peer.take(&mut fixture);
+        let is_answered = |it: &u32| peer.status(*it).0.is_some();
+        assert!(!streams.iter().any(is_answered), "a read has blocked the thread");
+        let mut modest = fixture.connect();
+        let stream = modest.call(&mut fixture, RANGE, &get(99));
+        assert!((2..8).contains(&load_for(&mut fixture, &mut modest, stream)));
+    }
 }

@@ -69,6 +69,8 @@ pub struct Caller {
     pub cost: u32,
     /// Whether its connection had few open calls when it arrived.
     pub is_one_of_few: bool,
+    /// How often a read has waited for pages from the disk.
+    pub page_loads: u8,
 }
 
 impl Caller {

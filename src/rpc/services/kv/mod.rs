@@ -11,7 +11,7 @@ use prost::encoding::{bool, int64};
 
 use crate::apply::ApplyError;
 use crate::apply::envelope::Kind;
-use crate::mvcc::{LargeResponse, MvccError, is_serializable};
+use crate::mvcc::{LargeResponse, MvccError, ResidencyProbe, is_serializable};
 use crate::proto::etcdserverpb::{AlarmType, CompactionRequest, RangeRequest, TxnRequest};
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
@@ -141,7 +141,7 @@ impl Core {
     pub(crate) fn serve_range(
         &mut self,
         connections: &mut Connections,
-        caller: Caller,
+        mut caller: Caller,
         request: &RangeRequest,
     ) {
         // Check permissions now and not on arrival: they may have changed while the read waited.
@@ -151,7 +151,7 @@ impl Core {
         }
         let Some(connection) = connections.get(caller.connection) else { return };
         // If pages are not in memory, let another thread load them: a page fault would block the event loop.
-        if let Some(load) = self.node.load_for(caller.since_ms, |probe| probe.range(request)) {
+        if let Some(load) = self.load_for(&mut caller, |probe| probe.range(request)) {
             return self
                 .kv
                 .cold
@@ -170,6 +170,20 @@ impl Core {
             }),
             Err(error) => self.reply(connections, caller, Err(error)),
         }
+    }
+
+    /// Returns the load for which a read must wait, if its pages are not in memory.
+    #[inline]
+    fn load_for(
+        &mut self,
+        caller: &mut Caller,
+        read: impl FnOnce(&mut ResidencyProbe<'_>),
+    ) -> Option<u64> {
+        // The time in a queue, or a slow disk, is no sign that loaded pages are evicted again.
+        let is_new = caller.page_loads < limits::PAGE_LOADS_MIN;
+        let load = self.node.load_for(if is_new { self.now_ms } else { caller.since_ms }, read)?;
+        caller.page_loads += u8::from(is_new);
+        Some(load)
     }
 
     /// Returns the reads whose pages have been loaded to the scheduler.
@@ -209,7 +223,7 @@ impl Core {
     pub(crate) fn serve_txn(
         &mut self,
         connections: &mut Connections,
-        caller: Caller,
+        mut caller: Caller,
         request: TxnRequest,
     ) {
         let credentials = &self.credentials(connections, caller);
@@ -217,7 +231,7 @@ impl Core {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
-        if let Some(load) = self.node.load_for(caller.since_ms, |probe| probe.txn(&request)) {
+        if let Some(load) = self.load_for(&mut caller, |probe| probe.txn(&request)) {
             return self.kv.cold.entry(load).or_default().push(Read::Txn(caller, request));
         }
         match self.client_reader().read_txn_up_to(&request, connection.at_once()) {
