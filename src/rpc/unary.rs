@@ -84,7 +84,7 @@ pub enum AfterApply {
 }
 
 impl Core {
-    /// Runs the handler of a unary call, and sends its response unless the call has to wait.
+    /// Starts a call that has one request.
     pub(crate) fn serve(
         &mut self,
         connections: &mut Connections,
@@ -92,9 +92,35 @@ impl Core {
         message: Bytes,
         decoded: Option<DecodedRequest>,
     ) {
-        if caller.method.is_lock_or_election() {
-            return self.serve_lock_call(connections, caller, message);
+        let started = match caller.method {
+            Method::RangeStream => self.range_stream(connections, caller, message),
+            Method::Snapshot => self.snapshot(connections, caller, message),
+            Method::Leader | Method::Observe => {
+                // A new JWT is checked now, because the step after the read index is not scheduled.
+                if let Some(connection) = connections.get(caller.connection) {
+                    self.identify_now(connection, caller.stream);
+                }
+                self.start_lock_call(connections, caller, message)
+            }
+            it if it.is_lock_or_election() => {
+                return self.serve_lock_call(connections, caller, message);
+            }
+            _ => return self.serve_unary(connections, caller, message, decoded),
+        };
+        if let Err(error) = started {
+            self.fail(connections, caller.connection, caller.stream, error);
         }
+    }
+
+    /// Runs the handler of a unary call, and sends its response unless the call has to wait.
+    #[inline]
+    fn serve_unary(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        decoded: Option<DecodedRequest>,
+    ) {
         if caller.method == Method::LeaseGrant
             && connections.get(caller.connection).is_some_and(|it| !self.admits_lease(it))
         {

@@ -132,7 +132,7 @@ impl Flows {
         let exempt: usize =
             Class::ALL.into_iter().filter(needs_input).map(|it| self.get(it).len()).sum();
         let has_others = self.flows.iter().map(Flow::len).sum::<usize>() > exempt;
-        calls - exempt < calls_max
+        calls.saturating_sub(exempt) < calls_max
             && !(has_others && self.memory.is_beyond_fair_share())
             && !self.large_messages.is_beyond_fair_share()
     }

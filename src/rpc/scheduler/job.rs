@@ -65,6 +65,8 @@ impl Class {
             (_, Some((Ok(_), _))) | (Method::HealthCheck, _) => return None,
             (Method::Usage, _) => Class::Usage,
             (Method::History, _) => Class::History,
+            (Method::RangeStream | Method::Snapshot, _) => Class::Scan,
+            (Method::Leader | Method::Observe, _) => Class::Read,
             (Method::LeaseGrant, _) => Class::Write,
             (Method::LeaseRevoke | Method::Compact, _) => Class::CostlyWrite,
             _ if method.is_lock_or_election() && bytes <= LARGE_REQUEST_BYTES => Class::Write,
@@ -84,6 +86,7 @@ impl Class {
             Read::Range(_, range) => range.range_end.is_empty(),
             Read::Txn(_, txn) => is_cheap(txn),
             Read::LeaseKeys(_, request, _) => !request.keys,
+            Read::RangeStream(_) => false,
             _ => return None,
         };
         Some(if is_cheap { Class::Read } else { Class::Scan })

@@ -21,7 +21,7 @@ mod write_window;
 
 use bytes::Bytes;
 
-use super::method::Method;
+use super::method::{Kind, Method};
 use super::reads::Read;
 use super::services::kv::decode::DecodedRequest;
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
@@ -474,7 +474,10 @@ impl Core {
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         if let Some(request) = connection.large.remove(caller.stream) {
             caller = self.after_waiting(caller, request.client_deadline_ms);
-        } else if !class.is_write() && !caller.is_clients_deadline {
+        } else if !class.is_write()
+            && !caller.is_clients_deadline
+            && caller.method.describe().kind == Kind::Unary
+        {
             caller = self.caller_for_step(caller);
         }
         // The client may have made a newer write at another member since it gave up.

@@ -291,7 +291,11 @@ fn unknown_tokens_are_checked_in_the_scheduler_and_invalid_ones_only_once() {
         (PUT, 0, 300_000, invalid),
         (PUT, 1, 60_000_000, invalid),
         (RANGE, 1, 60_000_000, invalid),
-        ("/v3electionpb.Election/Leader", 1, 3_000_000, "etcdserver: too many requests"),
+        ("/etcdserverpb.KV/RangeStream", 1, 60_000_000, invalid),
+        ("/etcdserverpb.Maintenance/Snapshot", 1, 60_000_000, invalid),
+        ("/v3electionpb.Election/Leader", 1, 60_000_000, invalid),
+        // As in etcd, this stream ends without an error.
+        ("/v3electionpb.Election/Observe", 1, 60_000_000, ""),
     ] {
         let (first, mut stream) = (cost(&fixture), 0);
         for n in 0..400 {
@@ -306,7 +310,7 @@ fn unknown_tokens_are_checked_in_the_scheduler_and_invalid_ones_only_once() {
             assert!(cost(&fixture) - before < 10_000_000, "{path} in a turn");
         }
         peers[0].take(&mut fixture);
-        assert_eq!(peers[0].status(stream).1, error, "{path}");
+        assert!(matches!(peers[0].status(stream), (Some(_), it) if it == error), "{path}");
         assert!(cost(&fixture) - first < cost_max, "{path}");
     }
 }

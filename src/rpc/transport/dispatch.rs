@@ -524,25 +524,11 @@ impl Core {
             caller = self.after_waiting(caller, client_deadline_ms);
         }
         let is_large = arrived.is_some() || message.len() > LARGE_REQUEST_BYTES;
-        // These calls have no queue in which their token could wait.
-        let is_unscheduled = matches!(
-            method,
-            Method::RangeStream | Method::Snapshot | Method::Leader | Method::Observe
-        );
-        if is_unscheduled {
-            self.identify(connection, stream);
-        }
         let result = match method {
-            _ if is_unscheduled && self.defers_token(connection, stream) => {
-                Err(error::TOO_MANY_REQUESTS)
-            }
-            Method::RangeStream => self.range_stream(connections, caller, message),
-            Method::Snapshot => self.snapshot(connections, caller, message),
             Method::HealthWatch => self.health_watch(connections, caller, message),
             Method::Reflection | Method::ReflectionAlpha => {
                 self.reflect(connections, caller, message)
             }
-            Method::Leader | Method::Observe => self.start_lock_call(connections, caller, message),
             _ if is_large && !method.is_lock_or_election() => {
                 connection.wait(stream, method);
                 return self.call_large(
@@ -573,7 +559,7 @@ impl Core {
         error: RpcError,
     ) {
         let Some(connection) = connections.touch(id) else { return };
-        if let Some(method) = connection.calls.get(&stream).and_then(Call::method) {
+        if let Some(method) = connection.calls.get(&stream).and_then(Call::counted_method) {
             self.audit_refusal(connection, stream, method, &error);
         }
         let Some(call) = connection.forget(stream) else { return };
