@@ -28,7 +28,6 @@ impl Node {
         self.applier.mvcc.share_responses(open);
         let dated_to = self.date_commits();
         let is_held = self.waits_for_checkpoint();
-        let mut lap = None;
         while !is_changed
             && !is_held
             && self.has_applicable_entry()
@@ -47,7 +46,7 @@ impl Node {
                 self.applier.forget_members()?;
             }
             let term_before = self.applier.applied_term();
-            let lap = lap.get_or_insert_with(|| self.start_lap());
+            let lap = self.start_lap();
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     let Some(outcome) = self.apply_request(&entry, now_ms)? else {
@@ -133,7 +132,7 @@ impl Node {
 
     /// Begins to measure some work.
     #[inline]
-    pub(crate) fn start_lap(&self) -> Lap {
+    pub(crate) fn start_lap(&mut self) -> Lap {
         self.requests.stopwatch.start()
     }
 

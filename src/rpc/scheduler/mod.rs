@@ -294,7 +294,7 @@ impl Core {
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
         let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
-        // Reading the clock would add a hundredth to the cost of a put.
+        // Proposing a cheap write only copies it.
         let lap = (!is_cheap).then(|| self.node.start_lap());
         if let Some(decoded) = decoded.as_mut().filter(|it| it.is_long_txn()) {
             *decoded = DecodedRequest::of_long_txn(message.clone(), self.options.max_txn_ops);
@@ -310,7 +310,7 @@ impl Core {
         let before = self.scheduler.token_cost;
         self.serve(connections, caller, message, decoded);
         // The estimate of the write is for applying it, which a refused one never is.
-        let excess = lap.map_or(0, |mut it| it.excess(limits::CALL_COST));
+        let excess = lap.map_or(0, |it| it.excess(limits::CALL_COST));
         self.scheduler.write_excess += excess;
         u64::from(caller.cost) + self.scheduler.token_cost - before + excess
     }
@@ -319,7 +319,7 @@ impl Core {
     #[inline]
     pub(crate) fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
         let total = |core: &Core| core.node.applier.store.cost() + core.json_cost.get();
-        let (before, spent, mut lap) = (total(self), self.scheduler.spent, self.node.start_lap());
+        let (before, spent, lap) = (total(self), self.scheduler.spent, self.node.start_lap());
         work(self);
         let estimate = limits::CALL_COST + total(self).saturating_sub(before);
         let cost = estimate + lap.excess(estimate + self.scheduler.spent - spent);

@@ -107,7 +107,7 @@ impl Core {
     /// Runs a step that charges its own estimate, and charges the rest of its cost.
     fn measure_step(&mut self, step: impl FnOnce(&mut Core) -> SliceStatus) -> SliceStatus {
         let (before, json_before) = (self.scheduler.spent, self.json_cost.get());
-        let mut lap = self.node.start_lap();
+        let lap = self.node.start_lap();
         let status = step(self);
         self.scheduler.spent += self.json_cost.get() - json_before;
         self.scheduler.spent += lap.excess(self.scheduler.spent - before);

@@ -13,8 +13,12 @@ use crate::proto::etcdserverpb::{
 fn slow_flood(connections: usize) -> Flood {
     thread_local!(static NOW_NS: Cell<u64> = const { Cell::new(0) });
     let mut flood = Flood::new(connections);
-    let clock = Stopwatch(|| NOW_NS.replace(NOW_NS.get() + 2_000_000));
-    flood.fixture.server.node_mut().set_stopwatch(clock);
+    let clock = || NOW_NS.replace(NOW_NS.get() + 2_000_000);
+    flood
+        .fixture
+        .server
+        .node_mut()
+        .set_stopwatch(Stopwatch::new(clock, || NOW_NS.get() / 4_000_000 + 1));
     flood
 }
 

@@ -83,7 +83,7 @@ impl Server {
     /// Processes bytes that arrived on a connection.
     pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.now_ms = now_ms;
-        let (before, mut lap) = (self.core.scheduler.received, self.core.node.start_lap());
+        let (before, lap) = (self.core.scheduler.received, self.core.node.start_lap());
         self.parse(id, input, now_ms);
         self.core.scheduler.received += lap.excess(self.core.scheduler.received - before);
     }

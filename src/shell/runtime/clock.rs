@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::node::Uptime;
+use crate::node::{Stopwatch, Uptime};
 
 /// A monotonic clock that counts from the start of the server.
 #[derive(Clone, Copy, Debug)]
@@ -53,8 +53,11 @@ pub(crate) fn uptime() -> Uptime {
     Uptime { boot: *BOOT, ms: read_ms(libc::CLOCK_BOOTTIME).try_into().unwrap_or(0) }
 }
 
-pub(crate) fn monotonic_ns() -> u64 {
-    read_ns(libc::CLOCK_MONOTONIC) as u64
+pub(crate) fn stopwatch() -> Stopwatch {
+    Stopwatch::new(
+        || read_ns(libc::CLOCK_MONOTONIC) as u64,
+        || read_ns(libc::CLOCK_MONOTONIC_COARSE) as u64,
+    )
 }
 
 fn read_ms(clock: libc::clockid_t) -> i64 {

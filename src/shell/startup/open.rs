@@ -122,7 +122,7 @@ pub fn server(
     node.set_memory(memory::free_bytes());
     let limit_bytes = extensions.memory_limit_bytes.unwrap_or_else(memory::limit_bytes);
     node.set_memory_budget(crate::node::MemoryBudget { limit_bytes, used_bytes: 0 });
-    node.set_stopwatch(crate::node::Stopwatch(crate::shell::runtime::clock::monotonic_ns));
+    node.set_stopwatch(crate::shell::runtime::clock::stopwatch());
     let Metadata { cluster_id, member_id } = node.metadata();
     let of_peers = Rc::new(PeerMetrics::new(member_id));
     let own = Identity { cluster: cluster_id, member: NodeId(member_id) };
