@@ -336,7 +336,14 @@ impl<'a> Node<'a> {
                 slot.head().cmp(&wanted).then_with(|| match slot.suffix_len().min(suffix.len()) {
                     // One suffix ends within the four bytes cached in the slot, so the cell need not be read.
                     ..=4 => slot.suffix_len().cmp(&suffix.len()),
-                    _ => compare(self.suffix_at(slot, head), suffix),
+                    _ => {
+                        // The next step probably reads a cell too, and its cache miss can overlap with this one.
+                        for next in [(low + middle) / 2, (middle + high) / 2] {
+                            let at = Slot(read_u64(slots, next * SLOT_BYTES)).offset() + head;
+                            prefetch_bytes(self.0, at..at + 1);
+                        }
+                        compare(self.suffix_at(slot, head), suffix)
+                    }
                 });
             match order {
                 Ordering::Less => low = middle + 1,
