@@ -318,11 +318,20 @@ impl Core {
     /// Runs `work`, charges it to this turn, and returns its cost.
     #[inline]
     pub(crate) fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
+        let (before, lap) = (self.scheduler.spent, self.node.start_lap());
+        let estimate = self.estimate(work);
+        let excess = lap.excess(self.scheduler.spent - before);
+        self.scheduler.spent += excess;
+        estimate + excess
+    }
+
+    /// Like [`Core::measure`], for work within a step that the clock measures already.
+    #[inline]
+    pub(crate) fn estimate(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
         let total = |core: &Core| core.node.applier.store.cost() + core.json_cost.get();
-        let (before, spent, lap) = (total(self), self.scheduler.spent, self.node.start_lap());
+        let before = total(self);
         work(self);
-        let estimate = limits::CALL_COST + total(self).saturating_sub(before);
-        let cost = estimate + lap.excess(estimate + self.scheduler.spent - spent);
+        let cost = limits::CALL_COST + total(self).saturating_sub(before);
         self.scheduler.spent += cost;
         cost
     }

@@ -243,7 +243,7 @@ impl Core {
             return Ok(SliceStatus::Finished);
         };
         let mut result = Ok(());
-        self.measure(|core| result = core.watch_request(connections, key, message));
+        self.estimate(|core| result = core.watch_request(connections, key, message));
         result.map(|()| SliceStatus::More)
     }
 }

@@ -85,7 +85,7 @@ impl Core {
             return Ok(SliceStatus::Finished);
         };
         let mut result = Ok(());
-        self.measure(|core| result = core.renew(connection, stream, message));
+        self.estimate(|core| result = core.renew(connection, stream, message));
         result?;
         // Most renewals arrive alone, and need no second pass.
         let is_last = |call: &Call| matches!(call, Call::KeepAlive(call) if !call.is_held && call.decoder.is_between_messages());
