@@ -19,6 +19,10 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+/// A page fault of the event loop, and a write of the log, wait behind the reads that the disk already has. At 3,000 a second,
+/// thousands of them would cause an election.
+const READS_IN_FLIGHT_MAX: usize = 32;
+
 #[derive(Clone)]
 pub struct Map {
     base: *const u8,
@@ -171,10 +175,16 @@ impl Warmer {
     /// Loads several byte ranges of the file into the page cache, with parallel disk reads, and blocks until done.
     /// Returns false if any range could not be loaded; see [`Warmer::warm`].
     pub fn warm_all(&self, ranges: &[Range<u64>]) -> bool {
-        // The first pass starts all reads, and the second waits for each page.
-        ranges.iter().for_each(|range| _ = self.advise(range, libc::MADV_WILLNEED));
+        let mut later = ranges.iter();
+        let mut start = |count: usize| {
+            later
+                .by_ref()
+                .take(count)
+                .for_each(|range| _ = self.advise(range, libc::MADV_WILLNEED));
+        };
+        start(READS_IN_FLIGHT_MAX - 1);
         // Unlike `all`, this goes on after a failure, so that the other ranges are still loaded.
-        ranges.iter().filter(|range| !self.populate(range)).count() == 0
+        ranges.iter().inspect(|_| start(1)).filter(|range| !self.populate(range)).count() == 0
     }
 
     /// Fills the process's page tables for a byte range of the mapped file, so that reading it causes no page faults.
