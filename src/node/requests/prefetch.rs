@@ -107,17 +107,24 @@ impl Node {
         self.now_ms < self.requests.cold.until_ms
     }
 
-    /// Whether reads of many pages should wait. The rest of the next load is for entries and for modest clients.
+    /// Whether lists, and the clients that already wait for pages, should wait before they ask for more.
     #[inline]
     pub(crate) fn is_disk_saturated(&self) -> bool {
-        self.requests.cold.wanted.len() >= COLD_PARTS_MAX / 4
+        self.requests.cold.wanted.len() >= COLD_PARTS_MAX / 8
+    }
+
+    /// Whether all reads should wait. The rest of the next load is for entries.
+    pub(crate) fn is_page_load_full(&self) -> bool {
+        self.requests.cold.wanted.len() >= COLD_PARTS_MAX / 2
     }
 
     pub fn is_loading(&self, wait: PageWait) -> bool {
-        wait.0.is_some_and(|(load, _)| {
-            // The load is either still collecting ranges, or in flight.
-            load == self.requests.cold.next || self.requests.cold.in_flight.contains_key(&load)
-        })
+        wait.0.is_some_and(|(load, _)| self.has_page_load(load))
+    }
+
+    /// Whether the load with this number is either still collecting ranges, or in flight.
+    pub(crate) fn has_page_load(&self, load: u64) -> bool {
+        load == self.requests.cold.next || self.requests.cold.in_flight.contains_key(&load)
     }
 
     fn load_missing(&mut self, since_ms: u64, read: impl FnOnce(&Applier)) -> Option<u64> {

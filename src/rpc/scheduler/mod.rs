@@ -246,8 +246,9 @@ impl Core {
             || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.node.is_choked();
         let is_held = match class {
             Class::Read | Class::Scan => {
+                let is_cold = || connection.page_load.is_some_and(|it| self.node.has_page_load(it));
                 let waits = self.node.is_disk_saturated()
-                    && (class == Class::Scan || !connection.has_few_calls());
+                    && (class == Class::Scan || is_cold() || self.node.is_page_load_full());
                 return waits.then_some(Resource::Disk);
             }
             Class::CostlyWrite => is_throttled(),

@@ -217,3 +217,14 @@ fn flood_of_cold_reads_waits_for_the_disk_and_leaves_room_for_others() {
         assert!((2..8).contains(&load_for(&mut fixture, &mut modest, stream)));
     }
 }
+
+#[test]
+fn cold_reads_of_many_modest_connections_wait_for_the_disk_too() {
+    let (mut fixture, _) = cold();
+    let mut peers = Vec::from_iter((0..5_000).map(|_| fixture.connect()));
+    let streams = Vec::from_iter(peers.iter_mut().map(|it| it.call(&mut fixture, RANGE, &get(50))));
+    for (peer, stream) in peers.iter_mut().zip(streams).rev().take(20) {
+        (0..2).for_each(|_| fixture.settle());
+        assert!(!is_answered(&mut fixture, peer, stream), "a read has blocked the thread");
+    }
+}

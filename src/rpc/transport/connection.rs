@@ -270,6 +270,8 @@ pub struct Connection {
     pub spoke_tls: bool,
     /// The calls that wait for the scheduler. They count towards the connection's number of unanswered unary calls.
     pub flows: Flows,
+    /// The last load of pages for which one of its reads has waited.
+    pub page_load: Option<u64>,
     /// The unsent output, as last counted.
     pub output: Share,
     /// The number of calls whose response is produced step by step.
@@ -690,6 +692,7 @@ impl Connections {
             kind,
             spoke_tls: false,
             flows: Flows::new(&self.waiting, &self.large_messages),
+            page_load: None,
             output: self.output.share(),
             large_ranges: 0,
             large: LargeRequests::default(),

@@ -18,7 +18,7 @@ use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
-use crate::rpc::transport::connection::{Caller, Connections};
+use crate::rpc::transport::connection::{Caller, Connection, Connections};
 use crate::rpc::unary::{AfterApply, UnaryResult, apply_error, attempt};
 use crate::rpc::{Core, limits};
 use decode::{DecodedRequest, ValidRequest, txn_of};
@@ -151,7 +151,7 @@ impl Core {
         }
         let Some(connection) = connections.get(caller.connection) else { return };
         // If pages are not in memory, let another thread load them: a page fault would block the event loop.
-        if let Some(load) = self.load_for(&mut caller, |probe| probe.range(request)) {
+        if let Some(load) = self.load_for(connection, &mut caller, |probe| probe.range(request)) {
             return self
                 .kv
                 .cold
@@ -176,6 +176,7 @@ impl Core {
     #[inline]
     fn load_for(
         &mut self,
+        connection: &mut Connection,
         caller: &mut Caller,
         read: impl FnOnce(&mut ResidencyProbe<'_>),
     ) -> Option<u64> {
@@ -183,6 +184,7 @@ impl Core {
         let is_new = caller.page_loads < limits::PAGE_LOADS_MIN;
         let load = self.node.load_for(if is_new { self.now_ms } else { caller.since_ms }, read)?;
         caller.page_loads += u8::from(is_new);
+        connection.page_load = Some(load);
         Some(load)
     }
 
@@ -231,7 +233,7 @@ impl Core {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
-        if let Some(load) = self.load_for(&mut caller, |probe| probe.txn(&request)) {
+        if let Some(load) = self.load_for(connection, &mut caller, |probe| probe.txn(&request)) {
             return self.kv.cold.entry(load).or_default().push(Read::Txn(caller, request));
         }
         match self.client_reader().read_txn_up_to(&request, connection.at_once()) {
