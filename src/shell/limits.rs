@@ -18,6 +18,10 @@ pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
 /// faults.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
 
+/// A listener accepts this many connections before other work runs. With one, a probe would wait for a turn for each connection
+/// in the backlog. They take about a millisecond.
+pub(super) const ACCEPTS_PER_TURN: u64 = 32;
+
 /// Size of a client connection's first read, and of the first one after a pause. It holds about 80 small calls.
 pub const READ_AFTER_PAUSE_BYTES: usize = 4 << 10;
 

@@ -3,7 +3,7 @@
 use super::Reactor;
 use crate::rpc::ListenerKind;
 use crate::shell::fatal;
-use crate::shell::limits::{ACCEPT_RETRY, EARLY_ACCEPT_PAUSE};
+use crate::shell::limits::{ACCEPT_RETRY, ACCEPTS_PER_TURN, EARLY_ACCEPT_PAUSE};
 use crate::shell::network::clients::ListenerSettings;
 use crate::shell::network::listener::{Bound, Serves};
 use crate::shell::network::socket::{self, Counted, Socket};
@@ -19,7 +19,7 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
         Ok(listener) => listener,
         Err(error) => fatal::socket(&name, &error),
     };
-    let (mut is_logged, mut next_warning_ms) = (false, 0);
+    let (mut is_logged, mut next_warning_ms, mut count) = (false, 0, 0_u64);
     loop {
         // Peers are exempt from the limit, so that a flood of clients cannot cut this member off from its cluster.
         while serves != Serves::Peers && !reactor.has_room() {
@@ -48,7 +48,10 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
             Ok(()) => {
                 is_logged = false;
                 // Yield, so that a long backlog does not starve the existing connections.
-                futures_lite::future::yield_now().await;
+                count += 1;
+                if count.is_multiple_of(ACCEPTS_PER_TURN) {
+                    futures_lite::future::yield_now().await;
+                }
                 if serves != Serves::Peers && reactor.is_early() {
                     // Throttle: clients that are turned away reconnect immediately, in an endless loop.
                     runtime::sleep(EARLY_ACCEPT_PAUSE).await;
