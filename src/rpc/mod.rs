@@ -62,6 +62,7 @@ pub use http::host_check::Access;
 pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
 pub use streaming::read_job::ReadJob;
+pub(crate) use transport::backpressure::input_order::{LastRead, in_reading_order};
 pub use transport::connection::ConnId;
 pub use transport::endpoint::{Endpoint, ListenerKind};
 pub use transport::workers::{IoWorker, WorkerCommands, WorkerEvents};

@@ -276,6 +276,8 @@ impl Reactor {
         let mut busy = started.elapsed();
         // Submit the log write before the many system calls of the flush, so that the disk works meanwhile.
         if writes_log && dirty >= FENCE_CONNECTIONS_MIN {
+            // Sockets are read during the fence, and those that have waited must come first.
+            self.clients.resume_paused();
             self.log_disk.fence().await;
         }
         let started = Instant::now();

@@ -4,7 +4,7 @@
 //! `connect`.
 
 use crate::h2::{IoVectors, Sink};
-use crate::rpc::{ConnId, Endpoint, ListenerKind};
+use crate::rpc::{ConnId, Endpoint, LastRead, ListenerKind, in_reading_order};
 use crate::shell::limits::{
     FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX, SHORT_FLUSH_BYTES, STALLED_BYTES_MAX,
 };
@@ -16,8 +16,9 @@ use crate::shell::runtime::notify::Notify;
 use crate::shell::runtime::{self, net::Stream};
 use crate::tls::Session;
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use std::cell::{Cell, RefCell};
+use std::hash::BuildHasher;
 use std::rc::Rc;
 
 /// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
@@ -44,6 +45,10 @@ pub struct Clients {
     /// The send buffer. All connections share it, because they are flushed one at a time.
     output: RefCell<IoVectors>,
     paused: RefCell<Vec<Rc<Connection>>>,
+    /// Whether the last turn has resumed any connection. Only then is the time of each read measured.
+    is_contended: Cell<bool>,
+    /// The number of such turns.
+    round: Cell<u64>,
     /// The output that the server has handed over, and that full sockets have not taken.
     pub stalled_bytes: Cell<usize>,
 }
@@ -60,6 +65,8 @@ impl Clients {
             dirty: RefCell::default(),
             output: RefCell::default(),
             paused: RefCell::default(),
+            is_contended: Cell::new(false),
+            round: Cell::new(0),
             stalled_bytes: Cell::new(0),
         })
     }
@@ -99,11 +106,17 @@ impl Clients {
         let Some(id) = self.endpoint.borrow_mut().connect(kind, self.clock.now_ms()) else {
             return;
         };
-        if let Some(address) = socket.remote() {
+        let address = socket.remote();
+        if let Some(address) = address {
             self.endpoint.borrow_mut().addressed(id, &address.to_string());
         }
         let (session, common_name) = tls.unzip();
         let connection = Rc::new(Connection::new(id, socket, session));
+        let client = match &common_name {
+            Some(Some(name)) => FxBuildHasher.hash_one(name),
+            _ => FxBuildHasher.hash_one(address.map(|it| it.ip())),
+        };
+        connection.last_read.set(LastRead { client, at_us: self.clock.now_us(), took_us: 0 });
         self.connections.borrow_mut().insert(id, connection.clone());
         // A new connection may already have output or a deadline, which only a turn picks up.
         self.wake.notify();
@@ -122,12 +135,20 @@ impl Clients {
         self.endpoint.borrow_mut().wants_read(connection.id())
     }
 
+    /// Whether the reader of `connection` must yield once, so that it does not pass the readers that have waited.
+    pub fn has_resumed_others(&self, connection: &Connection) -> bool {
+        self.is_contended.get() && connection.round.replace(self.round.get()) != self.round.get()
+    }
+
     pub fn should_close(&self, connection: &Connection) -> bool {
         self.endpoint.borrow_mut().should_close(connection.id())
     }
 
     pub fn received(&self, connection: &Connection, data: Bytes) {
-        self.endpoint.borrow_mut().receive(connection.id(), data, self.clock.now_ms());
+        let at_us = self.clock.now_us();
+        self.endpoint.borrow_mut().receive(connection.id(), data, at_us / 1_000);
+        let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
+        connection.last_read.set(LastRead { at_us, took_us, ..connection.last_read.get() });
         self.wake.notify();
     }
 
@@ -237,14 +258,17 @@ impl Clients {
 
     pub fn resume_paused(&self) {
         let mut endpoint = self.endpoint.borrow_mut();
-        self.paused.borrow_mut().retain(|connection| {
-            // A closed connection is resumed too, so that its reader can end.
-            let stays = connection.is_open() && !endpoint.wants_read(connection.id());
-            if !stays {
-                connection.resume();
-            }
-            stays
-        });
+        // A closed connection is resumed too, so that its reader can end.
+        let mut paused = self.paused.borrow_mut();
+        let ready = paused.extract_if(.., |it| !it.is_open() || endpoint.wants_read(it.id()));
+        let ready = Vec::from_iter(ready.map(|it| (it.last_read.get(), it)));
+        self.is_contended.set(!ready.is_empty());
+        self.round.set(self.round.get() + u64::from(!ready.is_empty()));
+        // The readers run in the order in which they are woken.
+        for connection in in_reading_order(ready) {
+            connection.round.set(self.round.get());
+            connection.resume();
+        }
     }
 }
 

@@ -12,7 +12,7 @@
 //! This file does not interpret the bytes.
 
 use crate::h2::IoVectors;
-use crate::rpc::ConnId;
+use crate::rpc::{ConnId, LastRead};
 use crate::shell::limits::{
     CLOSING_STALL_MAX, LINGER, READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES,
 };
@@ -42,6 +42,9 @@ pub struct Connection {
     stalled: Cell<bool>,
     /// Wakes the task that reads this connection, after backpressure had paused it.
     resumed: Notify,
+    pub last_read: Cell<LastRead>,
+    /// The last round of resumed connections that this one was part of, or has let pass.
+    pub round: Cell<u64>,
 }
 
 impl Connection {
@@ -53,6 +56,8 @@ impl Connection {
             open: Cell::new(true),
             stalled: Cell::new(false),
             resumed: Notify::default(),
+            last_read: Cell::default(),
+            round: Cell::new(0),
         }
     }
 
@@ -138,11 +143,24 @@ async fn unless_paused<T>(
     connection: &Rc<Connection>,
     read: impl Future<Output = T>,
 ) -> Option<T> {
-    let mut read = pin!(read);
-    // A closed connection is never paused: its input has to be drained (see "Closing" above).
-    let result = poll_fn(|context| match connection.is_open() && !clients.wants_read(connection) {
-        true => Poll::Ready(None),
-        false => read.as_mut().poll(context).map(Some),
+    let (mut read, mut has_yielded) = (pin!(read), false);
+    let result = poll_fn(|context| {
+        let had_yielded = std::mem::take(&mut has_yielded);
+        if clients.has_resumed_others(connection) && connection.is_open() {
+            if had_yielded {
+                // A busy event loop would resume others before each further attempt, so this one must wait among them.
+                clients.wake.notify();
+                return Poll::Ready(None);
+            }
+            has_yielded = true;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        // A closed connection is never paused: its input has to be drained (see "Closing" above).
+        match connection.is_open() && !clients.wants_read(connection) {
+            true => Poll::Ready(None),
+            false => read.as_mut().poll(context).map(Some),
+        }
     })
     .await;
     if result.is_none() {

@@ -1,0 +1,66 @@
+//! Orders the sockets that wait to be read, because a turn may end before all of them are.
+
+use rustc_hash::FxHashMap;
+
+/// The last read of a socket.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LastRead {
+    /// Equal for the connections with one certificate, or else from one host.
+    pub client: u64,
+    pub at_us: u64,
+    /// The time that handling its input took.
+    pub took_us: u64,
+}
+
+/// Clients take turns. The sockets of each are ordered by the time at which their last read would have ended, had all of them
+/// shared the processor. So cheap input passes expensive input, but not for ever.
+pub(crate) fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<Item = T> {
+    let count = sockets.len() as u64;
+    let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
+    sockets.sort_by_key(|(_, last, _)| last.at_us + last.took_us * count);
+    let mut earlier = FxHashMap::<u64, u32>::default();
+    for (round, last, _) in &mut sockets {
+        *round = *earlier.entry(last.client).and_modify(|it| *it += 1).or_default();
+    }
+    sockets.sort_by_key(|(round, ..)| *round);
+    sockets.into_iter().map(|(.., socket)| socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads sockets of these clients and costs for 6 ms in each turn. Returns the most turns between two reads of each.
+    fn longest_waits(sockets: &[(u64, u64)]) -> Vec<usize> {
+        let new = |(client, _): &(u64, u64)| LastRead { client: *client, ..LastRead::default() };
+        let mut reads = Vec::from_iter(sockets.iter().map(new));
+        let (mut now_us, mut waits) = (0, vec![(0, 0); sockets.len()]);
+        for turn in 0..400 {
+            let end_us = now_us + 6_000;
+            for at in in_reading_order(reads.iter().copied().zip(0..).collect()) {
+                let (last, longest) = &mut waits[at];
+                // All sockets are new at first, and then each must be read once.
+                *longest = if turn < 100 { 0 } else { (turn - *last).max(*longest) };
+                if now_us < end_us {
+                    let (client, took_us) = sockets[at];
+                    (reads[at], *last) = (LastRead { client, at_us: now_us, took_us }, turn);
+                    now_us += took_us;
+                }
+            }
+        }
+        waits.into_iter().map(|(_, longest)| longest).collect()
+    }
+
+    #[test]
+    fn other_clients_and_cheap_input_pass_a_flood_that_still_goes_on() {
+        let waits = longest_waits(&[&[(1, 500); 500][..], &[(2, 500), (1, 5)]].concat());
+        assert_eq!(waits[500], 1);
+        assert!(waits[501] <= 5 && waits.iter().all(|it| *it < 50), "{waits:?}");
+    }
+
+    #[test]
+    fn cheap_input_of_many_sockets_does_not_starve_expensive_input() {
+        let waits = longest_waits(&[&[(1, 50); 500][..], &[(1, 200)]].concat());
+        assert!(waits[500] < 25, "{}", waits[500]);
+    }
+}
