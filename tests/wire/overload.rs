@@ -1,6 +1,6 @@
 //! A real server has a memory budget, measures its heap, and shows who waits.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -110,5 +110,42 @@ fn many_clients_with_full_sockets_stay_within_the_budget() {
         assert!(anonymous_bytes(server.pid()) < LIMIT_BYTES);
         metric(&server, "ringd_waiting_calls{resource=\"cpu\"}") == 0
             && server.log().iter().any(|it| it.contains("the connection that holds the most"))
+    });
+}
+
+#[test]
+fn requests_that_are_slow_to_decode_keep_no_other_socket_from_being_read() {
+    const CONNECTIONS: u64 = 10;
+    const CALLS: u32 = 2_000;
+    let server = Server::start(Kind::Ringd, &["--ringd-threads=1"]);
+    // It has too many compares, and so gets its response at once.
+    let txn = pb::TxnRequest { compare: vec![Default::default(); 1_900], ..Default::default() };
+    let (headers, body) =
+        (header_block(&call("/etcdserverpb.KV/Txn")), message(&txn.encode_to_vec()));
+    let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
+    for stream in (0..CALLS).map(|n| 2 * n + 1) {
+        bytes.extend(frame(HEADERS, END_HEADERS, stream, &headers));
+        bytes.extend(frame(DATA, END_STREAM, stream, &body));
+    }
+    let mut modest = BufReader::new(TcpStream::connect(server.client).unwrap());
+    modest.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
+    let started = || {
+        modest.get_mut().write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        let name = r#"grpc_server_started_total{grpc_method="Txn","#;
+        let line = modest.by_ref().lines().map(Result::unwrap).find(|it| it.starts_with(name));
+        line.unwrap().rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+    };
+    let sockets =
+        Vec::from_iter((0..CONNECTIONS).map(|_| TcpStream::connect(server.client).unwrap()));
+    std::thread::scope(|scope| {
+        for mut socket in &sockets {
+            let bytes = &bytes;
+            scope.spawn(move || socket.write_all(bytes));
+        }
+        let all = CONNECTIONS * u64::from(CALLS);
+        let counts = std::iter::repeat_with(started).filter(|it| *it > all / 20);
+        let served = counts.take_while(|it| *it < all / 4).take(15).count();
+        sockets.iter().for_each(|it| it.shutdown(std::net::Shutdown::Both).unwrap());
+        assert_eq!(served, 15, "requests beside the flood");
     });
 }
