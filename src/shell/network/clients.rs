@@ -116,7 +116,11 @@ impl Clients {
             Some(Some(name)) => FxBuildHasher.hash_one(name),
             _ => FxBuildHasher.hash_one(address.map(|it| it.ip())),
         };
-        connection.last_read.set(LastRead { client, at_us: self.clock.now_us(), took_us: 0 });
+        connection.last_read.set(LastRead {
+            client,
+            at_us: self.clock.now_us(),
+            ..LastRead::default()
+        });
         self.connections.borrow_mut().insert(id, connection.clone());
         // A new connection may already have output or a deadline, which only a turn picks up.
         self.wake.notify();
@@ -145,10 +149,10 @@ impl Clients {
     }
 
     pub fn received(&self, connection: &Connection, data: Bytes) {
-        let at_us = self.clock.now_us();
+        let (at_us, bytes) = (self.clock.now_us(), data.len());
         self.endpoint.borrow_mut().receive(connection.id(), data, at_us / 1_000);
         let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
-        connection.last_read.set(LastRead { at_us, took_us, ..connection.last_read.get() });
+        connection.last_read.set(LastRead { at_us, took_us, bytes, ..connection.last_read.get() });
         self.wake.notify();
     }
 

@@ -170,12 +170,18 @@ async fn unless_paused<T>(
     result
 }
 
-/// The most that the next read of a connection takes. It is small after a pause, because one full read can bring a
+/// The most that the next read of a connection takes. It shrinks after a pause, because one full read can bring a
 /// thousand calls before the server is asked again. It doubles with each read that fills it.
 struct ReadSize(usize);
 
 impl ReadSize {
     const SMALLEST: ReadSize = ReadSize(READ_AFTER_PAUSE_BYTES);
+
+    fn after_pause(connection: &Connection) -> ReadSize {
+        ReadSize(
+            connection.last_read.get().fair_bytes().clamp(READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES),
+        )
+    }
 
     fn grow(&mut self) {
         self.0 = (2 * self.0).min(READ_CHUNK_BYTES);
@@ -193,7 +199,7 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
             })
         });
         let Some(read) = unless_paused(&clients, &connection, read).await else {
-            size = ReadSize::SMALLEST;
+            size = ReadSize::after_pause(&connection);
             continue;
         };
         match read {
@@ -229,7 +235,7 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
         let ciphertext = (&clients.tls.ciphertext, size.0);
         let read = tls::read(&connection.socket, session, ciphertext, &clients.input, take);
         let Some(read) = unless_paused(&clients, &connection, read).await else {
-            size = ReadSize::SMALLEST;
+            size = ReadSize::after_pause(&connection);
             continue;
         };
         match read {

@@ -2,22 +2,34 @@
 
 use rustc_hash::FxHashMap;
 
+/// A socket that has waited gets about this much time for its next read. That is enough for a hundred small calls.
+const READ_US: u64 = 250;
+
 /// The last read of a socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LastRead {
     /// Equal for the connections with one certificate, or else from one host.
     pub client: u64,
     pub at_us: u64,
-    /// The time that handling its input took.
+    /// The time that handling its input took, or 0 if that was not measured.
     pub took_us: u64,
+    pub bytes: usize,
+}
+
+impl LastRead {
+    /// The number of such bytes that take [`READ_US`].
+    pub fn fair_bytes(self) -> usize {
+        (self.bytes as u64 * READ_US).checked_div(self.took_us).unwrap_or(0) as usize
+    }
 }
 
 /// Clients take turns. The sockets of each are ordered by the time at which their last read would have ended, had all of them
-/// shared the processor. So cheap input passes expensive input, but not for ever.
+/// shared the processor. So cheap input passes expensive input, but no socket waits longer than one pass over all of them.
 pub(crate) fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<Item = T> {
     let count = sockets.len() as u64;
+    let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
     let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
-    sockets.sort_by_key(|(_, last, _)| last.at_us + last.took_us * count);
+    sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
     let mut earlier = FxHashMap::<u64, u32>::default();
     for (round, last, _) in &mut sockets {
         *round = *earlier.entry(last.client).and_modify(|it| *it += 1).or_default();
@@ -43,7 +55,8 @@ mod tests {
                 *longest = if turn < 100 { 0 } else { (turn - *last).max(*longest) };
                 if now_us < end_us {
                     let (client, took_us) = sockets[at];
-                    (reads[at], *last) = (LastRead { client, at_us: now_us, took_us }, turn);
+                    (reads[at], *last) =
+                        (LastRead { client, at_us: now_us, took_us, bytes: 0 }, turn);
                     now_us += took_us;
                 }
             }
@@ -56,6 +69,19 @@ mod tests {
         let waits = longest_waits(&[&[(1, 500); 500][..], &[(2, 500), (1, 5)]].concat());
         assert_eq!(waits[500], 1);
         assert!(waits[501] <= 5 && waits.iter().all(|it| *it < 50), "{waits:?}");
+    }
+
+    #[test]
+    fn one_expensive_read_delays_its_socket_by_one_pass_at_most() {
+        let flood = (1..500).map(|client| (client, 500));
+        let waits = longest_waits(&Vec::from_iter([(0, 3_000)].into_iter().chain(flood)));
+        assert!(waits[0] < 50, "{}", waits[0]);
+    }
+
+    #[test]
+    fn next_read_is_longer_for_bytes_that_are_cheap() {
+        let next = |took_us| LastRead { bytes: 4_000, took_us, ..LastRead::default() }.fair_bytes();
+        assert_eq!([0, 10, 250, 1_000].map(next), [0, 100_000, 4_000, 1_000]);
     }
 
     #[test]
