@@ -21,11 +21,14 @@ impl Node {
         member.is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty())
     }
 
-    /// Proposes this member's name and client URLs if the member list has different ones.
+    /// Proposes this member's name and client URLs if the member list has different ones. Like etcd, it also does so
+    /// once after each start, because the list of another member may lack them: `822dbac` could lose them in an import.
     pub(in crate::node) fn publish(&mut self) {
         let is_due = self.cluster.publish_retry_ms <= self.now_ms && self.is_caught_up();
+        let is_known =
+            || self.cluster.has_proposed_attributes || self.applier.cluster.members().len() == 1;
         // Peers take published URLs as proof that this member has stored the history marker.
-        if !is_due || self.is_published() || !self.has_durable_history() {
+        if !is_due || (self.is_published() && is_known()) || !self.has_durable_history() {
             return;
         }
         let Options { metadata, name, client_urls, .. } = &self.options;
@@ -36,6 +39,7 @@ impl Node {
         };
         if self.propose(Kind::MemberAttributes, &request.encode_to_vec()).is_ok() {
             self.cluster.publish_retry_ms = self.now_ms + self.options.election_ms;
+            self.cluster.has_proposed_attributes = true;
         }
     }
 }

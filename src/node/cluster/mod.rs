@@ -60,6 +60,7 @@ pub(super) struct ClusterState {
     pub first_turn_ms: Option<u64>,
     /// The earliest time at which to propose this member's name and client URLs again.
     publish_retry_ms: u64,
+    has_proposed_attributes: bool,
     /// A peer has sent entries that this release cannot decode, and the error has been logged.
     logged_undecodable_entries: bool,
 }
@@ -87,6 +88,7 @@ impl ClusterState {
             is_removal_confirmed: false,
             first_turn_ms: None,
             publish_retry_ms: 0,
+            has_proposed_attributes: false,
             logged_undecodable_entries: false,
         }
     }

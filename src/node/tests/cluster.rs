@@ -345,6 +345,24 @@ fn former_leader_does_not_reject_a_resent_proposal_it_already_appended() {
     assert!(!refused, "the proposal may be in the former leader's log");
 }
 
+/// The import of `822dbac` can lose what the other members have published.
+#[test]
+fn restarted_member_corrects_its_record_in_the_list_of_another() {
+    let mut net = Net::of(3);
+    let (leader, follower) = (net.leader(), net.follower());
+    net.until("it has published its name", |net| net.node(follower).is_ready());
+    net.settle();
+    let complete = net.node(leader).applier.cluster.clone();
+    net.node(leader).applier.cluster.member_mut(follower).unwrap().name.clear();
+    net.stop(follower);
+    net.start(follower);
+    net.run(3_000);
+    assert_eq!(net.node(leader).applier.cluster, complete);
+    let applied = net.node(leader).applier.applied_index();
+    net.run(5_000);
+    assert_eq!(net.node(leader).applier.applied_index(), applied, "it is published only once");
+}
+
 #[test]
 fn proposal_sent_to_a_failed_leader_does_not_stay_pending() {
     let mut net = Net::of(3);
