@@ -11,7 +11,7 @@ use super::bits::PageSet;
 use super::limits::{FRAME_MEMORY_FROM, FRAME_MEMORY_READY_MAX, PAGE_SIZE, SPARE_FRAMES_MIN};
 use super::page::{Page, PageId, TxnId};
 use super::poison;
-use memmap2::{Advice, MmapMut, MmapRaw};
+use memmap2::{Advice, MmapMut, MmapRaw, UncheckedAdvice};
 use std::ptr::NonNull;
 
 /// Identifies an in-memory buffer for modified (dirty) pages. A buffer holds either one page, or all overflow pages of
@@ -56,10 +56,14 @@ struct Run {
 
 /// Number of page buffers that are allocated together, as one 2 MiB chunk of memory.
 const CHUNK_PAGES: usize = 256;
+/// The largest size of a kernel's small pages.
+const KERNEL_PAGE_MAX: usize = 64 << 10;
 
 struct Chunk {
     memory: MmapRaw,
     in_use: usize,
+    /// About this many of its vacant frames have been used, and so still take memory.
+    stale: usize,
 }
 
 /// Preallocated memory for dirty pages.
@@ -79,12 +83,13 @@ impl FrameMemory {
 
 impl Chunk {
     fn new(ready: Option<FrameMemory>) -> Chunk {
+        let stale = if ready.is_some() { CHUNK_PAGES } else { 0 };
         let memory = match ready {
             Some(FrameMemory(memory)) => memory,
             None => MmapMut::map_anon(CHUNK_PAGES * PAGE_SIZE).expect("memory for dirty pages"),
         };
         poison::set(memory.as_ptr().cast(), CHUNK_PAGES, true);
-        Chunk { memory: memory.into(), in_use: 0 }
+        Chunk { memory: memory.into(), in_use: 0, stale }
     }
 }
 
@@ -228,7 +233,8 @@ impl Frames {
         };
         self.vacant.remove(place);
         poison::set(self.addresses.single(FrameId(place)), 1, false);
-        self.chunks[place as usize / CHUNK_PAGES].in_use += 1;
+        let chunk = &mut self.chunks[place as usize / CHUNK_PAGES];
+        (chunk.in_use, chunk.stale) = (chunk.in_use + 1, chunk.stale.saturating_sub(1));
         self.singles[place as usize] = Frame::new(first, 1, allocated);
         self.pages += 1;
         FrameId(place)
@@ -267,7 +273,8 @@ impl Frames {
         assert!(self.vacant.insert(id.0), "a frame is dropped twice");
         poison::set(self.addresses.single(id), 1, true);
         let frame = self.singles[id.0 as usize];
-        self.chunks[id.0 as usize / CHUNK_PAGES].in_use -= 1;
+        let chunk = &mut self.chunks[id.0 as usize / CHUNK_PAGES];
+        (chunk.in_use, chunk.stale) = (chunk.in_use - 1, chunk.stale + 1);
         self.pages -= 1;
         self.release_spare_chunks();
         frame
@@ -291,6 +298,33 @@ impl Frames {
         }
     }
 
+    /// Returns the vacant frames of one chunk to the kernel, if it has many. Otherwise one frame in the last chunk would keep
+    /// the memory of all others, which large values cannot use.
+    pub fn release_vacant(&mut self) {
+        let chunks =
+            self.chunks.iter_mut().enumerate().filter(|(_, it)| it.stale >= CHUNK_PAGES / 4);
+        let Some((number, chunk)) = chunks.max_by_key(|(_, it)| it.stale) else { return };
+        chunk.stale = 0;
+        // The kernel would fill the gaps again to make a huge page.
+        let _ = chunk.memory.advise(Advice::NoHugePage);
+        let is_vacant: [bool; CHUNK_PAGES] =
+            std::array::from_fn(|at| self.vacant.contains((number * CHUNK_PAGES + at) as u32));
+        // The kernel's pages may be larger than a frame, and it would round the range up.
+        let mut offset = 0;
+        for frames in is_vacant.chunk_by(|a, b| a == b) {
+            let end = offset + frames.len() * PAGE_SIZE;
+            let (from, to) =
+                (offset.next_multiple_of(KERNEL_PAGE_MAX), end - end % KERNEL_PAGE_MAX);
+            if frames[0] && from < to {
+                // SAFETY: nobody refers to a vacant frame, and its content is arbitrary.
+                let _ = unsafe {
+                    chunk.memory.unchecked_advise_range(UncheckedAdvice::DontNeed, from, to - from)
+                };
+            }
+            offset = end;
+        }
+    }
+
     /// Copies the page in the heap buffer `from` to the heap buffer `to`.
     pub fn copy(&mut self, from: FrameId, to: FrameId) {
         // Copy through the stack, because both frames may be in the same chunk. The extra copy is cheap.
@@ -302,6 +336,21 @@ impl Frames {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn vacant_frames_are_released_although_a_later_one_is_in_use() {
+        let mut frames = Frames::default();
+        let ids = Vec::from_iter((0..1_000).map(|it| frames.add(PageId(it + 2), TxnId(1))));
+        ids.iter().for_each(|id| frames.page_mut(*id).0.fill(7));
+        let (kept, removed): (Vec<FrameId>, Vec<_>) = ids.iter().partition(|id| id.0 % 111 == 0);
+        removed.iter().for_each(|id| _ = frames.remove(*id));
+        (0..4).for_each(|_| frames.release_vacant());
+        assert!(kept.iter().all(|id| frames.page(*id).0.iter().all(|byte| *byte == 7)));
+        // The kernel replaces released memory with zeros.
+        let again = Vec::from_iter(removed.iter().map(|_| frames.add(PageId(2), TxnId(2))));
+        let released = again.iter().filter(|id| frames.page(**id).0[0] == 0).count();
+        assert!(released > 900, "{released}");
+    }
 
     #[test]
     fn removing_dirty_page_buffers_releases_their_memory() {

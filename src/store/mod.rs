@@ -230,6 +230,11 @@ impl Store {
         self.pages.kept_pages() as u64 * PAGE_SIZE as u64
     }
 
+    /// Returns up to 2 MiB of unused buffers for dirty pages to the kernel. Using them again costs page faults.
+    pub(crate) fn release_memory(&mut self) {
+        self.pages.release_memory();
+    }
+
     /// Sets the [`Store::kept_bytes`] from which a checkpoint writes those pages to the file.
     pub(crate) fn set_kept_bytes_min(&mut self, bytes: u64) {
         self.checkpoints.kept_bytes_min = bytes;

@@ -167,6 +167,10 @@ impl Pages {
         self.frames.expect(pages);
     }
 
+    pub fn release_memory(&mut self) {
+        self.frames.release_vacant();
+    }
+
     pub fn give_memory(&mut self, memory: FrameMemory) {
         self.frames.give_memory(memory);
     }

@@ -311,6 +311,9 @@ impl Node {
 
     pub(crate) fn set_memory_budget(&mut self, budget: MemoryBudget) {
         self.background.checkpoint.memory = budget;
+        if budget.is_tight() {
+            self.applier.store.release_memory();
+        }
     }
 
     /// Whether pages get dirty faster than the disk writes them, or keys are written faster than a running MVCC
