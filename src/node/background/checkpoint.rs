@@ -386,6 +386,11 @@ impl CheckpointPolicy {
         }
     }
 
+    /// Whether memory is tight, and a checkpoint would free much of it by writing the pages that readers keep.
+    fn keeps_too_much(&self, store: &Store) -> bool {
+        self.memory.is_tight() && store.kept_bytes() >= 2 * self.memory.share(KEPT_BYTES_MIN)
+    }
+
     fn is_due(&self, store: &Store, now_ms: u64) -> bool {
         let changed = !store.is_durable();
         // On a full disk, new writes can only use the pages that a checkpoint frees.
@@ -394,7 +399,8 @@ impl CheckpointPolicy {
         let dirty = store.dirty_bytes();
         let begin = self.bounds(store).begin;
         let many = dirty >= self.replay_bytes.map_or(begin, |it| self.memory.share(it).min(begin))
-            || self.applied_bytes >= self.memory.share(REPLAY_BYTES);
+            || self.applied_bytes >= self.memory.share(REPLAY_BYTES)
+            || self.keeps_too_much(store);
         self.demanded
             || (changed
                 && (many || is_low_on_space || self.is_urgent(store) || now_ms >= self.due_ms))
@@ -405,7 +411,8 @@ impl CheckpointPolicy {
         // Pacing protects the latency of clients. At shutdown, in replay and on a full disk, finishing soon matters
         // more.
         let hurry = self.hurry || self.replay_bytes.is_some() || store.is_short_of_space();
-        if hurry || self.is_urgent(store) || progress.total_bytes <= SMALL_BYTES {
+        let is_urgent = self.is_urgent(store) || self.keeps_too_much(store);
+        if hurry || is_urgent || progress.total_bytes <= SMALL_BYTES {
             self.allowed_bytes = u64::MAX;
             return;
         }
@@ -736,6 +743,22 @@ mod tests {
         drop(reader);
         while fixture.store.kept_bytes() > 0 {
             fixture.store.let_go();
+        }
+    }
+
+    #[test]
+    fn pages_that_readers_keep_are_written_at_once_while_memory_is_tight() {
+        for (used_mib, is_written) in [(100, false), (200, true)] {
+            let mut fixture = Fixture::new();
+            fixture.policy.memory =
+                MemoryBudget { limit_bytes: 256 << 20, used_bytes: used_mib << 20 };
+            let _readers = Vec::from_iter((0..6).map(|_| {
+                fixture.put(0..4);
+                fixture.store.read_view()
+            }));
+            assert!(fixture.store.kept_bytes() > 19 << 20);
+            fixture.run(false);
+            assert_eq!(fixture.store.kept_bytes() < 1 << 20, is_written);
         }
     }
 
