@@ -71,6 +71,8 @@ pub struct Connection {
     pub(super) closed_streams: ClosedStreams,
     /// The highest stream the client has opened.
     pub(super) highest_stream: StreamId,
+    /// The bytes of recent input for each stream that it has opened.
+    bytes_per_stream: usize,
     pub(super) events: VecDeque<Event>,
     pub(super) output: Output,
     /// Total bytes of DATA queued on all streams.
@@ -109,6 +111,7 @@ impl Connection {
             streams: Streams::default(),
             closed_streams: ClosedStreams::default(),
             highest_stream: StreamId(0),
+            bytes_per_stream: 0,
             events: VecDeque::new(),
             output,
             queued_bytes: 0,
@@ -137,7 +140,18 @@ impl Connection {
         self.update_clock(now_ms);
         // Any input proves that the client is alive, so a keepalive ping needs no matching acknowledgement.
         self.keepalive.on_input(now_ms);
-        self.take_input(input).inspect_err(|&fatal| self.die(fatal))
+        let (bytes, before) = (input.len(), self.highest_stream.0);
+        self.take_input(input).inspect_err(|&fatal| self.die(fatal))?;
+        // The IDs of a client's streams are odd.
+        let opened = (self.highest_stream.0 - before).div_ceil(2) as usize;
+        self.bytes_per_stream =
+            bytes.checked_div(opened).unwrap_or(bytes.max(self.bytes_per_stream));
+        Ok(())
+    }
+
+    /// Estimates the bytes of further input that open this many streams.
+    pub(crate) fn input_bytes_of(&self, streams: usize) -> usize {
+        self.bytes_per_stream.saturating_mul(streams)
     }
 
     pub fn poll_event(&mut self) -> Option<Event> {

@@ -64,6 +64,7 @@ pub use metrics::{Metrics, Timing};
 pub use streaming::read_job::ReadJob;
 pub(crate) use transport::backpressure::input_order::{LastRead, in_reading_order};
 pub use transport::connection::ConnId;
+pub(crate) use transport::endpoint::SizedReads;
 pub use transport::endpoint::{Endpoint, ListenerKind};
 pub use transport::workers::{IoWorker, WorkerCommands, WorkerEvents};
 

@@ -22,8 +22,10 @@ pub const READ_CHUNK_BYTES: usize = 64 << 10;
 /// in the backlog. They take about a millisecond.
 pub(super) const ACCEPTS_PER_TURN: u64 = 32;
 
-/// Size of a client connection's first read, and the least size of one after a pause. It holds about 80 small calls.
+/// Size of a client connection's first read, and the usual size of one after a pause. It holds about 80 small calls.
 pub const READ_AFTER_PAUSE_BYTES: usize = 4 << 10;
+/// The endpoint can limit a read to this size, but no further.
+pub(super) const READ_MIN_BYTES: usize = 1 << 10;
 
 /// Minimum free space that the socket read buffer must have before a read. With less space, a fresh buffer is used,
 /// because small reads would split a large request into many system calls.

@@ -20,8 +20,8 @@ use crate::proto::etcdserverpb::{
 };
 use crate::raft::NodeId;
 use crate::rpc::{
-    Access, ConnId, Endpoint, IoWorker, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX,
-    Server,
+    Access, ConnId, IoWorker, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX, Server,
+    SizedReads,
 };
 
 pub const MEMBER: u64 = 7;
@@ -290,7 +290,7 @@ impl Fixture {
         self.connect().auth(self, "Authenticate", &AuthenticateRequest { name, password })
     }
 
-    pub fn endpoint(&mut self) -> &mut dyn Endpoint {
+    pub fn endpoint(&mut self) -> &mut dyn SizedReads {
         match &mut self.worker {
             Some(worker) => worker,
             None => &mut self.server,

@@ -185,3 +185,19 @@ fn http1_output_that_waits_at_a_worker_is_counted() {
     (0..5).for_each(|_| flood.turn());
     assert!(flood.fixture.server.connections.output.bytes() > 200_000);
 }
+
+#[test]
+fn reads_of_small_calls_shrink_with_the_budget_and_those_of_large_ones_do_not() {
+    for has_worker in [false, true] {
+        let mut flood = Flood::with_worker(1, has_worker);
+        let mut next_read = |used_mib: u64, value_bytes: usize| {
+            let budget = MemoryBudget { limit_bytes: 256 << 20, used_bytes: used_mib << 20 };
+            flood.fixture.server.set_memory_budget(budget);
+            flood.time(0, PUT, &put("a", vec![0; value_bytes]));
+            flood.fixture.endpoint().read_bytes_max(flood.peers[0].id)
+        };
+        let (small, tight) = (next_read(0, 1), next_read(200, 1));
+        assert!(small < 32 << 10 && tight == small / 8, "{small} {tight}");
+        assert!(next_read(200, 3_000) > 64 << 10);
+    }
+}

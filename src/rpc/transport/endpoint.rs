@@ -47,6 +47,21 @@ pub trait Endpoint {
     fn disconnect(&mut self, id: ConnId);
 }
 
+/// An [`Endpoint`] that also sizes the reads of its sockets.
+pub(crate) trait SizedReads: Endpoint {
+    /// The most that the next read should take. A call takes twenty times as much memory as its input, and
+    /// [`Endpoint::wants_read`] is asked only between two reads.
+    fn read_bytes_max(&mut self, id: ConnId) -> usize;
+}
+
+impl SizedReads for Server {
+    fn read_bytes_max(&mut self, id: ConnId) -> usize {
+        let calls = self.connections.calls_per_read();
+        let h2 = self.connections.get(id).and_then(|it| it.own_h2());
+        h2.map_or(usize::MAX, |h2| h2.input_bytes_of(calls))
+    }
+}
+
 impl Server {
     /// Registers a new connection. Returns `None` if there are too many, or if the server is stopping.
     pub fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId> {

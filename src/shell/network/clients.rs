@@ -4,7 +4,7 @@
 //! `connect`.
 
 use crate::h2::{IoVectors, Sink};
-use crate::rpc::{ConnId, Endpoint, LastRead, ListenerKind, in_reading_order};
+use crate::rpc::{ConnId, LastRead, ListenerKind, SizedReads, in_reading_order};
 use crate::shell::limits::{
     FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX, SHORT_FLUSH_BYTES, STALLED_BYTES_MAX,
 };
@@ -33,7 +33,7 @@ pub struct ListenerSettings {
 }
 
 pub struct Clients {
-    endpoint: Rc<RefCell<dyn Endpoint>>,
+    endpoint: Rc<RefCell<dyn SizedReads>>,
     clock: Clock,
     pub tls: Tls,
     /// Wakes this thread's event loop for another iteration.
@@ -54,7 +54,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    pub fn new(endpoint: Rc<RefCell<dyn Endpoint>>, tls: Tls, clock: Clock) -> Rc<Clients> {
+    pub fn new(endpoint: Rc<RefCell<dyn SizedReads>>, tls: Tls, clock: Clock) -> Rc<Clients> {
         Rc::new(Clients {
             endpoint,
             clock,
@@ -150,7 +150,9 @@ impl Clients {
 
     pub fn received(&self, connection: &Connection, data: Bytes) {
         let (at_us, bytes) = (self.clock.now_us(), data.len());
-        self.endpoint.borrow_mut().receive(connection.id(), data, at_us / 1_000);
+        let mut endpoint = self.endpoint.borrow_mut();
+        endpoint.receive(connection.id(), data, at_us / 1_000);
+        connection.read_bytes_max.set(endpoint.read_bytes_max(connection.id()));
         let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
         connection.last_read.set(LastRead { at_us, took_us, bytes, ..connection.last_read.get() });
         self.wake.notify();

@@ -14,7 +14,8 @@
 use crate::h2::IoVectors;
 use crate::rpc::{ConnId, LastRead};
 use crate::shell::limits::{
-    CLOSING_STALL_MAX, LINGER, READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES,
+    CLOSING_STALL_MAX, LINGER, READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES, READ_MIN_BYTES,
+    READ_WINDOW_MIN_BYTES,
 };
 use crate::shell::network::clients::Clients;
 use crate::shell::network::socket::{Sent, Socket};
@@ -43,6 +44,8 @@ pub struct Connection {
     /// Wakes the task that reads this connection, after backpressure had paused it.
     resumed: Notify,
     pub last_read: Cell<LastRead>,
+    /// The endpoint's limit on the next read.
+    pub read_bytes_max: Cell<usize>,
     /// The last round of resumed connections that this one was part of, or has let pass.
     pub round: Cell<u64>,
 }
@@ -57,6 +60,7 @@ impl Connection {
             stalled: Cell::new(false),
             resumed: Notify::default(),
             last_read: Cell::default(),
+            read_bytes_max: Cell::new(usize::MAX),
             round: Cell::new(0),
         }
     }
@@ -175,12 +179,19 @@ async fn unless_paused<T>(
 struct ReadSize(usize);
 
 impl ReadSize {
-    const SMALLEST: ReadSize = ReadSize(READ_AFTER_PAUSE_BYTES);
+    const FIRST: ReadSize = ReadSize(READ_AFTER_PAUSE_BYTES);
 
     fn after_pause(connection: &Connection) -> ReadSize {
         ReadSize(
             connection.last_read.get().fair_bytes().clamp(READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES),
         )
+    }
+
+    fn limit(&mut self, connection: &Connection) {
+        // The input of a closed connection is only drained.
+        if connection.is_open() {
+            self.0 = self.0.min(connection.read_bytes_max.get().max(READ_MIN_BYTES));
+        }
     }
 
     fn grow(&mut self) {
@@ -190,8 +201,9 @@ impl ReadSize {
 
 /// Reads a plaintext connection until the client or the server closes it.
 pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
-    let mut size = ReadSize::SMALLEST;
+    let mut size = ReadSize::FIRST;
     loop {
+        size.limit(&connection);
         let read = poll_fn(|context| {
             clients.input.borrow_mut().poll_fill(|window| {
                 let len = window.len().min(size.0);
@@ -225,8 +237,9 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
 /// Reads a TLS connection until the client or the server closes it.
 pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
-    let mut size = ReadSize::SMALLEST;
+    let mut size = ReadSize::FIRST;
     loop {
+        size.limit(&connection);
         let take = |data| {
             if connection.is_open() {
                 clients.received(&connection, data);

@@ -28,6 +28,11 @@ impl Total {
         self.0.used.get().0
     }
 
+    /// An equal part of the limit for each connection that has any bytes, but for at least `parts` of them.
+    pub fn part(&self, parts: usize) -> usize {
+        self.0.limit.get() / self.0.used.get().1.max(parts)
+    }
+
     pub fn set_limit(&self, bytes: usize) {
         self.0.limit.set(bytes);
     }

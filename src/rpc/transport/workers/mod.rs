@@ -79,6 +79,7 @@ pub struct WorkerCommands {
     read_jobs: Vec<ReadJob>,
     number: u64,
     is_stopping: bool,
+    calls_per_read: usize,
 }
 
 /// A command from the main thread to an I/O worker thread, for one of the worker's connections. The `bool` of `Headers`

@@ -188,6 +188,7 @@ impl Server {
             &mut *commands,
             WorkerCommands { list, copied, ..WorkerCommands::default() },
         );
-        Some(WorkerCommands { number: relay.number, is_stopping, ..taken })
+        let calls_per_read = self.connections.calls_per_read();
+        Some(WorkerCommands { number: relay.number, is_stopping, calls_per_read, ..taken })
     }
 }

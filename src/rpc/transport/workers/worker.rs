@@ -14,7 +14,7 @@ use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJobQueue;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
-use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
+use crate::rpc::{ConnId, Endpoint, ListenerKind, SizedReads, encode, limits};
 
 /// The state of an I/O worker, which is an additional thread that serves client connections. The worker handles HTTP/2
 /// framing, and reads the store to produce large responses. The main thread makes all decisions about the calls.
@@ -29,6 +29,7 @@ pub struct IoWorker {
     /// The sequence number of the last batch of commands that this worker has received from the main thread.
     number: u64,
     is_stopping: bool,
+    calls_per_read: usize,
     flushed: u64,
     next_scan_ms: u64,
 }
@@ -86,6 +87,7 @@ impl IoWorker {
             read_jobs: ReadJobQueue::default(),
             number: 0,
             is_stopping: false,
+            calls_per_read: limits::FEW_CALLS,
             flushed: 0,
             next_scan_ms: 0,
         }
@@ -93,6 +95,7 @@ impl IoWorker {
 
     pub fn receive_commands(&mut self, commands: WorkerCommands) {
         (self.number, self.is_stopping) = (commands.number, commands.is_stopping);
+        self.calls_per_read = commands.calls_per_read;
         // `push` may drop cancelled jobs. Report them as done, or the server would count this worker as busy forever.
         let all = self.read_jobs.len() + commands.read_jobs.len();
         commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
@@ -280,6 +283,15 @@ fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -
             _ => WorkerEvent::Event(Event::Data { stream, data, end_stream }),
         },
         event => WorkerEvent::Event(event),
+    }
+}
+
+impl SizedReads for IoWorker {
+    fn read_bytes_max(&mut self, id: ConnId) -> usize {
+        match self.connections.get(&id).map(|it| &it.protocol) {
+            Some(WireProtocol::Http2(h2)) => h2.input_bytes_of(self.calls_per_read),
+            _ => usize::MAX,
+        }
     }
 }
 
