@@ -20,6 +20,7 @@ use smallvec::SmallVec;
 
 use super::revision::{REVISION_LEN, Revision};
 use crate::store::Tree;
+use crate::store::small_bytes::append;
 
 pub const KEY: Tree = Tree(0);
 pub const REV: Tree = Tree(1);
@@ -61,6 +62,7 @@ pub struct KeyBuf {
 }
 
 impl KeyBuf {
+    #[inline]
     pub fn of(user_key: &[u8]) -> KeyBuf {
         let mut bytes = SmallVec::new();
         // Few keys contain a zero byte, and the others are copied in one step.
@@ -72,9 +74,9 @@ impl KeyBuf {
                 }
             }
         } else {
-            bytes.extend_from_slice(user_key);
+            append(&mut bytes, user_key);
         }
-        bytes.extend_from_slice(&TERMINATOR);
+        append(&mut bytes, &TERMINATOR);
         let prefix_len = bytes.len();
         KeyBuf { bytes, prefix_len }
     }
@@ -87,7 +89,7 @@ impl KeyBuf {
     /// ends in the terminator, as [`split`] returns it.
     pub fn set_prefix(&mut self, prefix: &[u8]) {
         self.bytes.clear();
-        self.bytes.extend_from_slice(prefix);
+        append(&mut self.bytes, prefix);
         self.prefix_len = prefix.len();
     }
 
@@ -101,7 +103,7 @@ impl KeyBuf {
     /// encoded revision.
     pub fn set_full(&mut self, (first, second): (&[u8], &[u8])) {
         self.set_prefix(first);
-        self.bytes.extend_from_slice(second);
+        append(&mut self.bytes, second);
     }
 
     /// The complete B-tree key in the buffer: the escaped user key, followed by the revision that was last set.
@@ -110,9 +112,10 @@ impl KeyBuf {
     }
 
     /// Returns the B-tree key under which this user key's version at `revision` is stored.
+    #[inline]
     pub fn version(&mut self, revision: Revision) -> &[u8] {
         self.bytes.truncate(self.prefix_len);
-        self.bytes.extend_from_slice(&revision.to_bytes_newest_first());
+        append(&mut self.bytes, &revision.to_bytes_newest_first());
         &self.bytes
     }
 

@@ -10,6 +10,7 @@ use super::node::{FLAG_OVERFLOW, Node, Parts, Slot};
 use super::overflow;
 use super::page::Corruption;
 use super::page::Tree;
+use super::small_bytes::append;
 use super::verify::PageReader;
 use super::view::{View, value_of};
 use smallvec::SmallVec;
@@ -403,7 +404,7 @@ impl<'a> Cursor<'a> {
     fn enter_leaf(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
         self.has_long_key = false;
         self.key.clear();
-        self.key.extend_from_slice(leaf.prefix());
+        append(&mut self.key, leaf.prefix());
         self.move_within_leaf(leaf, index)
     }
 
@@ -417,7 +418,7 @@ impl<'a> Cursor<'a> {
         self.pages.charge(cost::ENTRY);
         let slot = leaf.slot(index);
         self.key.truncate(leaf.prefix_len());
-        self.key.extend_from_slice(leaf.leaf_suffix(slot));
+        append(&mut self.key, leaf.leaf_suffix(slot));
         self.position = Position::On { leaf, index, slot };
         if is_long(&self.key) { self.take_long_key(leaf, slot) } else { Ok(()) }
     }
@@ -429,7 +430,7 @@ impl<'a> Cursor<'a> {
         let run = self.pages.run_of(leaf, slot)?;
         self.has_long_key = true;
         self.key.clear();
-        self.key.extend_from_slice(overflow::key(run));
+        append(&mut self.key, overflow::key(run));
         self.pages.charge(self.key.len() as u64);
         Ok(())
     }

@@ -52,6 +52,7 @@ mod poison;
 mod read_guard;
 mod read_view;
 mod scrub;
+pub(crate) mod small_bytes;
 mod suspension;
 mod table;
 mod transaction;
