@@ -121,6 +121,28 @@ pub fn head_of(suffix: &[u8]) -> u32 {
     }
 }
 
+/// Returns the slots from index `from` on that have this head, or else the empty range where they would be.
+///
+/// `partition_point` has no branch that the processor could mispredict. So this is faster than one search that also compares
+/// whole keys.
+#[inline]
+fn with_head(slots: &[[u8; SLOT_BYTES]], from: usize, head: u32) -> Range<usize> {
+    let head_in = |slot: &[u8; SLOT_BYTES]| Slot(u64::from_le_bytes(*slot)).head();
+    let slots = slots.get(from..).unwrap_or_default();
+    let before = match slots {
+        [first, ..] if head_in(first) >= head => 0,
+        [.., last] if head_in(last) < head => slots.len(),
+        _ => slots.partition_point(|slot| head_in(slot) < head),
+    };
+    let equal = match &slots[before..] {
+        [first, ..] if head_in(first) != head => 0,
+        [_, second, ..] if head_in(second) != head => 1,
+        rest @ [.., last] if head_in(last) == head => rest.len(),
+        rest => rest.partition_point(|slot| head_in(slot) == head),
+    };
+    from + before..from + before + equal
+}
+
 /// Equivalent to `a.cmp(b)`. Key parts are short or differ early, so comparing inline is cheaper than calling `memcmp`.
 #[inline]
 pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
@@ -322,29 +344,24 @@ impl<'a> Node<'a> {
         }
         let wanted = head_of(suffix);
         let slots = self.bytes(self.slots_at(), count * SLOT_BYTES);
-        let (mut low, mut high) = (from, slots.len() / SLOT_BYTES);
-        // Fast path for sequential inserts, which sort after the last entry and would need the full binary search.
-        if let Some(last) = slots.last_chunk::<SLOT_BYTES>()
-            && Slot(u64::from_le_bytes(*last)).head() < wanted
-        {
-            return (count, false);
-        }
+        let Range { start: mut low, end: mut high } = with_head(slots.as_chunks().0, from, wanted);
         while low < high {
             let middle = (low + high) / 2;
             let slot = Slot(read_u64(slots, middle * SLOT_BYTES));
-            let order =
-                slot.head().cmp(&wanted).then_with(|| match slot.suffix_len().min(suffix.len()) {
-                    // One suffix ends within the four bytes cached in the slot, so the cell need not be read.
-                    ..=4 => slot.suffix_len().cmp(&suffix.len()),
-                    _ => {
-                        // The next step probably reads a cell too, and its cache miss can overlap with this one.
+            let order = match slot.suffix_len().min(suffix.len()) {
+                // One suffix ends within the four bytes cached in the slot, so the cell need not be read.
+                ..=4 => slot.suffix_len().cmp(&suffix.len()),
+                _ => {
+                    // The next step reads a cell too, and its cache miss can overlap with this one.
+                    if high - low > 2 {
                         for next in [(low + middle) / 2, (middle + high) / 2] {
                             let at = Slot(read_u64(slots, next * SLOT_BYTES)).offset() + head;
                             prefetch_bytes(self.0, at..at + 1);
                         }
-                        compare(self.suffix_at(slot, head), suffix)
                     }
-                });
+                    compare(self.suffix_at(slot, head), suffix)
+                }
+            };
             match order {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return (middle, true),
