@@ -399,6 +399,12 @@ impl<'a> Node<'a> {
         self.lower_bound(key, 0, LEAF_HEADER)
     }
 
+    /// Whether the node has a key, and `key` sorts after all of them.
+    #[inline]
+    pub(super) fn ends_before(self, key: &[u8]) -> bool {
+        self.count() > self.keyed_from() && self.key(self.count() - 1).cmp(key).is_lt()
+    }
+
     /// In an inner node: index of the child that covers `key`.
     #[inline]
     pub fn child_index(self, key: &[u8]) -> usize {

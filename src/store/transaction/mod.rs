@@ -167,10 +167,21 @@ impl Store {
     /// Descends towards `key` as far as tree level `lowest` (leaves are level 0), and makes each node on the way
     /// modifiable, by copy-on-write where necessary. The root must be at level `lowest` or above.
     fn path_to_level(&mut self, tree: Tree, key: &[u8], lowest: u8) -> Result<Path, Corruption> {
+        self.path_by(tree, lowest, |node| node.child_index(key))
+    }
+
+    /// Like [`Store::path_to_level`]. `choose` returns the index of the child to take.
+    #[inline]
+    fn path_by(
+        &mut self,
+        tree: Tree,
+        lowest: u8,
+        choose: impl Fn(Node<'_>) -> usize,
+    ) -> Result<Path, Corruption> {
         let mut steps = SmallVec::new();
         let mut frame = self.writable_root(tree)?;
         for level in (lowest + 1..=self.root_mut(tree).level).rev() {
-            let index = self.dirty(frame).child_index(key);
+            let index = choose(self.dirty(frame));
             steps.push(Step { frame, index });
             frame = self.writable_child(frame, index, level)?;
         }

@@ -44,8 +44,15 @@ impl Store {
     ) -> Result<(), Corruption> {
         assert!(key.len() <= KEY_BYTES_MAX, "a key of {} bytes", key.len());
         let stored = self.stored_for_put(tree, key)?;
-        let path = self.path_for_put(tree, &stored, value_len)?;
-        let (index, found) = self.dirty(path.leaf).search(&stored);
+        self.begin_put(tree, &stored, value_len);
+        // Most of these puts append a revision.
+        let path = self.path_by(tree, 0, |node| match node.ends_before(&stored) {
+            true => node.count() - 1,
+            false => node.child_index(&stored),
+        })?;
+        let leaf = self.dirty(path.leaf);
+        let (index, found) =
+            if leaf.ends_before(&stored) { (leaf.count(), false) } else { leaf.search(&stored) };
         let position = PutPosition { path: &path, stored: &stored, index, found, uncounted: 0 };
         self.put_at(tree, position, key, value_len, is_counted, fill);
         Ok(())
@@ -85,6 +92,12 @@ impl Store {
         key: &[u8],
         value_len: usize,
     ) -> Result<Path, Corruption> {
+        self.begin_put(tree, key, value_len);
+        self.path_for_write(tree, key)
+    }
+
+    #[inline]
+    fn begin_put(&mut self, tree: Tree, key: &[u8], value_len: usize) {
         assert!(key.len() <= KEY_STORED_MAX, "{} bytes of a key in a node", key.len());
         assert!(value_len <= VALUE_BYTES_MAX, "a value of {value_len} bytes");
         self.uncommitted = true;
@@ -94,7 +107,6 @@ impl Store {
             let root = self.root_mut(tree);
             (root.page, root.stamp) = (child.page, child.stamp);
         }
-        self.path_for_write(tree, key)
     }
 
     pub(super) fn put_at(
