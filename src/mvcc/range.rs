@@ -68,7 +68,7 @@ impl<'a> Reader<'a> {
         request: &RangeRequest,
         out: &mut Vec<u8>,
     ) -> Result<RangeOutcome, MvccError> {
-        Ok(self.range_counting(request, Counting::Exact, out)?.0)
+        Ok(self.range_counting(request, Counting::Exact, usize::MAX, out)?.0)
     }
 
     /// Executes `request` if that needs at most about `bytes_max` bytes and no long scan. Otherwise returns `None` and
@@ -165,15 +165,17 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Like [`Reader::range`], but also returns the offset in `out` at which the last key-value pair starts.
+    /// Like [`Reader::range`], but also returns the offset in `out` at which the last key-value pair starts. A range
+    /// in key order ends early, with `more`, rather than exceed `page_bytes` with a second key.
     pub(super) fn range_counting(
         &self,
         request: &RangeRequest,
         counting: Counting,
+        page_bytes: usize,
         out: &mut Vec<u8>,
     ) -> Result<(RangeOutcome, usize), MvccError> {
         let revision = self.resolve(request.revision)?;
-        let query = Query::of(request, revision);
+        let query = Query { page_bytes, ..Query::of(request, revision) };
         if request.count_only {
             let count = self.count_at(query.interval, revision)?;
             return Ok((self.outcome(count, false, 0), out.len()));
@@ -241,7 +243,7 @@ impl<'a> Reader<'a> {
         let mut scan = self.scan(query.interval, query.revision);
         let mut batch = BatchedLookup::new(self.messages(), out);
         let start = out.len();
-        let (mut seen, mut written, mut more) = (0, 0, false);
+        let (mut seen, mut written, mut more, mut bytes) = (0, 0, false, 0_usize);
         while scan.next()? {
             seen += 1;
             let entry = scan.entry()?;
@@ -253,7 +255,10 @@ impl<'a> Reader<'a> {
                 continue;
             }
             // Stop only at a key beyond the limit that passed the filters, because only that justifies `more`.
-            if written == query.limit {
+            if query.page_bytes != usize::MAX {
+                bytes = bytes.saturating_add(query.written_len(&entry));
+            }
+            if written == query.limit || (bytes > query.page_bytes && written > 0) {
                 more = true;
                 break;
             }
@@ -264,7 +269,7 @@ impl<'a> Reader<'a> {
             if written == PAGE_SAMPLE_KEYS && query.limit <= KEYS_AT_ONCE_MAX {
                 // A page of a list is usually full, so reserve its size now instead of growing the buffer repeatedly.
                 let expected = query.written_len(&entry).saturating_mul(query.limit as usize);
-                out.reserve(expected.min(BYTES_AT_ONCE_MAX));
+                out.reserve(expected.min(BYTES_AT_ONCE_MAX).min(query.page_bytes));
             }
             written += 1;
             if out.len() - start > query.bounds.bytes || seen > query.bounds.keys {
@@ -346,6 +351,8 @@ pub(super) struct Query<'r> {
     /// Protobuf field number under which the key-value pairs are written.
     pub field: u8,
     pub bounds: Bounds,
+    /// A second limit, on the bytes of the returned keys.
+    pub page_bytes: usize,
 }
 
 /// The maximum response bytes and scanned keys of a read that runs in one call. A read that exceeds either is
@@ -393,6 +400,7 @@ impl<'r> Query<'r> {
             },
             field: KVS,
             bounds: UNBOUNDED,
+            page_bytes: usize::MAX,
         }
     }
 

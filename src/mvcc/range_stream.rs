@@ -4,6 +4,8 @@
 //! target size doubles that number for the next chunk, and one far above halves it. Only the last message has a header,
 //! `more` and the count, which includes the keys beyond the limit. Sort orders and revision filters are rejected
 //! earlier (see [`super::range`]).
+//!
+//! Unlike etcd, ringd also ends a chunk by its size. Otherwise large values after many small ones could make it gigabytes.
 
 use bytes::BytesMut;
 
@@ -19,6 +21,10 @@ use crate::proto::etcdserverpb::RangeRequest;
 
 /// Maximum number of keys in the first message of a RangeStream. Same as etcd's `initialStreamChunkLimit`.
 const FIRST_CHUNK_KEYS: i64 = 10;
+/// A chunk ends at this multiple of its target size. With values of similar sizes, etcd's rules stay below that.
+const CHUNK_FACTOR_MAX: usize = 4;
+/// A smaller target size counts as this one.
+const CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// The state of a RangeStream RPC between two response messages. It holds a range request that starts after the last
 /// key sent.
@@ -29,6 +35,8 @@ pub struct RangeStream {
     limit: i64,
     written: i64,
     chunk_size_bytes: usize,
+    /// A lower limit on the bytes of the next chunk, while memory is short.
+    pub(crate) bytes_max: usize,
     header_revision: Option<i64>,
     /// The state of counting the keys beyond the client's limit, for the `count` in the last message. `Some` only if
     /// counting takes several calls.
@@ -57,7 +65,15 @@ impl RangeStream {
         request.limit = FIRST_CHUNK_KEYS.min(limit);
         let header_revision = None;
         let counting = None;
-        RangeStream { request, limit, written: 0, chunk_size_bytes, header_revision, counting }
+        RangeStream {
+            request,
+            limit,
+            written: 0,
+            chunk_size_bytes,
+            bytes_max: usize::MAX,
+            header_revision,
+            counting,
+        }
     }
 
     /// Does a dry run of the reads for the stream's next message, to find the store pages that must first be loaded
@@ -82,7 +98,10 @@ impl RangeStream {
             return Ok(self.count(reader, revision)?.unwrap_or(Chunk::Counting));
         }
         let start = out.len();
-        let (outcome, last_kv) = reader.range_counting(&self.request, Counting::Seen, out)?;
+        let bytes = self.chunk_size_bytes.max(CHUNK_BYTES_MIN).saturating_mul(CHUNK_FACTOR_MAX);
+        let bytes = bytes.min(self.bytes_max);
+        let (outcome, last_kv) =
+            reader.range_counting(&self.request, Counting::Seen, bytes, out)?;
         // Later chunks must read the same revision, although the store changes in between.
         if self.request.revision <= 0 {
             self.request.revision = revision;
@@ -96,7 +115,7 @@ impl RangeStream {
         if self.written == self.limit {
             return Ok(self.count(reader, revision)?.unwrap_or(Chunk::More));
         }
-        self.adjust(response_len(&outcome, out.len() - start));
+        self.adjust(outcome.written, response_len(&outcome, out.len() - start));
         Ok(Chunk::More)
     }
 }
@@ -142,8 +161,7 @@ impl RangeStream {
         Ok(())
     }
 
-    fn adjust(&mut self, size_bytes: usize) {
-        let keys = self.request.limit;
+    fn adjust(&mut self, keys: i64, size_bytes: usize) {
         let keys = if size_bytes < self.chunk_size_bytes / 2 {
             keys.saturating_mul(2)
         } else if size_bytes > self.chunk_size_bytes.saturating_mul(2) {

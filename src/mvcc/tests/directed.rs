@@ -465,6 +465,27 @@ fn lease_keys_are_deleted_in_one_revision_in_key_order() {
 }
 
 #[test]
+fn range_stream_chunk_stays_small_when_large_values_follow_small_ones() {
+    let mut fixture = Fixture::new();
+    for i in 0..400 {
+        fixture.put(&format!("k{i:03}"), &"v".repeat(if i < 310 { 1 } else { 10_000 }));
+    }
+    let mut stream = RangeStream::new(range("k", "l"), 20_000);
+    let mut bytes = Vec::new();
+    loop {
+        let from = bytes.len();
+        let chunk = stream.next_chunk(&fixture.reader(), &mut bytes).unwrap();
+        assert!(bytes.len() - from <= 80_000, "{}", bytes.len() - from);
+        if chunk != Chunk::More {
+            assert_eq!(chunk, Chunk::Last { revision: 401, more: false, count: 400 });
+            break;
+        }
+    }
+    let keys = RangeResponse::decode(&bytes[..]).unwrap().kvs.into_iter().map(|it| it.key);
+    assert!(keys.eq((0..400).map(|i| format!("k{i:03}"))));
+}
+
+#[test]
 fn range_stream_chunks_start_at_ten_keys_and_double() {
     let mut fixture = Fixture::new();
     for i in 0..100 {
