@@ -32,6 +32,9 @@ pub trait Producer: Send {
     /// default, and rely on the store's read-ahead.
     fn probe_slice(&self, _reader: &Reader<'_>) {}
 
+    /// Limits the next message, for a producer whose steps ignore `free_bytes`.
+    fn limit_message(&mut self, _bytes: usize) {}
+
     /// Whether the next step needs free space in the stream's output queue. False for steps that produce almost no
     /// output, such as those that compute the response's length.
     fn needs_capacity(&self) -> bool {
@@ -134,6 +137,7 @@ impl StreamedResponse {
 /// The free space in a stream's output queue, and the I/O worker thread that serves the stream, if any.
 pub struct StreamCapacity {
     pub(super) free_bytes: usize,
+    message_bytes_max: usize,
     /// Whether no further step may begin.
     pub(super) is_paused: bool,
     worker: Option<usize>,
@@ -146,6 +150,7 @@ impl Connection {
     pub fn capacity(&mut self, stream: StreamId) -> StreamCapacity {
         StreamCapacity {
             free_bytes: self.free_capacity(stream),
+            message_bytes_max: self.message_bytes_max(),
             is_paused: false,
             worker: self.worker(),
             _reservation: self.reservations.clone(),
@@ -169,6 +174,8 @@ impl Connection {
                 OutputChunk::Message(message) => self.send_message(stream, message),
             }
         }
+        // The next stream of this turn must see it.
+        self.count_output();
         Ok(())
     }
 }
@@ -218,12 +225,13 @@ impl Core {
     fn delegate(&mut self, streamed: &mut StreamedResponse, capacity: StreamCapacity) -> bool {
         let Some(producer) = streamed
             .producer
-            .as_ref()
+            .as_mut()
             .filter(|_| !capacity.is_paused)
             .filter(|producer| capacity.free_bytes > 0 || !producer.needs_capacity())
         else {
             return false;
         };
+        producer.limit_message(capacity.message_bytes_max);
         if !streamed.is_blocking && self.node.is_disk_saturated() {
             return false;
         }

@@ -201,3 +201,28 @@ fn reads_of_small_calls_shrink_with_the_budget_and_those_of_large_ones_do_not() 
         assert!(next_read(200, 3_000) > 64 << 10);
     }
 }
+
+#[test]
+fn many_connections_that_read_nothing_hold_little_without_a_budget() {
+    let all = RangeRequest { range_end: "key0".into(), serializable: true, ..get("key/") };
+    let one = RangeRequest { serializable: true, ..get("key/1") };
+    let mut unsent = Vec::new();
+    for (path, request, calls) in
+        [("/etcdserverpb.KV/RangeStream", &all, 1), (RANGE, &all, 1), (RANGE, &one, 25)]
+    {
+        let mut flood = Flood::new(1_000);
+        flood.fill(40, 50_000);
+        let Flood { fixture, peers, .. } = &mut flood;
+        for peer in &mut peers[1..] {
+            (0..calls).for_each(|_| _ = peer.call(fixture, path, request));
+        }
+        // The sockets take nothing.
+        (0..2_000).for_each(|_| fixture.turn());
+        unsent.push(fixture.server.connections.output.bytes() >> 20);
+        let modest = peers[0].call(fixture, RANGE, &one);
+        fixture.turn();
+        peers[0].take(fixture);
+        assert_eq!(peers[0].status(modest).0, Some("0"));
+    }
+    assert!(unsent.iter().all(|mib| (64..330).contains(mib)), "{unsent:?}");
+}

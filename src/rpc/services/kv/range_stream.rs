@@ -147,6 +147,10 @@ struct Chunks {
 }
 
 impl Producer for Chunks {
+    fn limit_message(&mut self, bytes: usize) {
+        self.range.bytes_max = bytes;
+    }
+
     fn probe_slice(&self, reader: &Reader<'_>) {
         self.range.try_chunk(*reader);
     }

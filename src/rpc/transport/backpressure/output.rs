@@ -31,6 +31,10 @@ impl Connection {
         // This limit also stops the streams that their client does read, so it shrinks later.
         let hard = self.output.fair_share_of(2).unwrap_or(usize::MAX);
         let hard = hard.clamp(2 * limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
+        if self.output.total() > limits::OUTPUT_CROWDED_BYTES {
+            let least = limits::STREAM_OUTPUT_MIN_BYTES;
+            return (queued, Limits { soft: least, scan: 2 * least, hard: 2 * least });
+        }
         (queued, Limits { soft, scan, hard })
     }
 
@@ -75,11 +79,17 @@ impl Connection {
         let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
         let (queued, Limits { soft, hard, .. }) = self.output();
         let max = match queued + reserved {
-            waiting if waiting < soft => limits::STREAM_OUTPUT_MAX_BYTES,
+            waiting if waiting < soft => limits::STREAM_OUTPUT_MAX_BYTES.min(soft),
             waiting if waiting < hard => limits::STREAM_OUTPUT_MIN_BYTES,
             _ => 0,
         };
         max.saturating_sub(self.queued(stream))
+    }
+
+    /// Limits a message whose size the server can choose. It is unlimited while all output is within its share of the budget.
+    pub(crate) fn message_bytes_max(&mut self) -> usize {
+        let (_, Limits { soft, .. }) = self.output();
+        self.output.fair_share().map_or(usize::MAX, |_| soft)
     }
 
     /// Maximum size in bytes of a response that may now be built in one piece; a larger one must be streamed.
