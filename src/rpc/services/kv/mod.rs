@@ -1,6 +1,7 @@
 //! `etcdserverpb.KV`: Put, Range, DeleteRange, Txn and Compact. RangeStream is in [`range_stream`].
 
 pub mod decode;
+mod overlaps;
 pub mod range_stream;
 pub mod validate;
 

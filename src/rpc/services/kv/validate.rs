@@ -2,10 +2,9 @@
 //!
 //! Checks that need the store (unknown leases, compacted revisions) happen when the request is applied.
 
-use std::collections::HashSet;
-
 use bytes::Bytes;
 
+use super::overlaps::has_overlap;
 use crate::mvcc::{has_revision_filters, is_default_order};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -60,9 +59,7 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), RpcError> {
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
     txn_ops(request, ops_max as i64)?;
     // As in etcd, both branches are checked, although only one will run.
-    intervals(&request.success)?;
-    intervals(&request.failure)?;
-    Ok(())
+    if has_overlap(request) { Err(error::DUPLICATE_KEY) } else { Ok(()) }
 }
 
 /// Rejects a transaction that etcd members would mishandle: one that deletes an open-ended range (`range_end` is `\0`),
@@ -121,92 +118,6 @@ fn txn_ops(request: &TxnRequest, ops_max: i64) -> Result<(), RpcError> {
         }
     }
     Ok(())
-}
-
-/// The delete ranges of a transaction branch, including nested transactions. `normalize` makes them sorted and
-/// disjoint.
-///
-/// As in etcd, a range whose end is not after its key is treated as empty. This includes the from-key range `[key,
-/// "\0")`.
-#[derive(Default)]
-struct Deletes(Vec<(Bytes, Bytes)>);
-
-impl Deletes {
-    fn insert(&mut self, request: &DeleteRangeRequest) {
-        if request.range_end.is_empty() {
-            // A single key is the range up to its successor, which is the key followed by a zero byte.
-            let mut end = request.key.to_vec();
-            end.push(0);
-            self.0.push((request.key.clone(), end.into()));
-        } else if request.key < request.range_end {
-            self.0.push((request.key.clone(), request.range_end.clone()));
-        }
-    }
-
-    fn normalize(&mut self) {
-        self.0.sort_unstable();
-        self.0.dedup_by(|next, kept| {
-            let joined = next.0 <= kept.1;
-            if joined && next.1 > kept.1 {
-                kept.1 = next.1.clone();
-            }
-            joined
-        });
-    }
-
-    fn holds(&self, key: &Bytes) -> bool {
-        // The ranges are sorted and disjoint, so only the last one that starts at or before the key can contain it.
-        let after = self.0.partition_point(|(start, _)| start <= key);
-        after > 0 && self.0[after - 1].1 > *key
-    }
-
-    fn union(&mut self, other: Deletes) {
-        self.0.extend(other.0);
-        self.normalize();
-    }
-}
-
-/// Rejects a branch that puts a key twice, or both puts and deletes it. Returns the branch's puts and deletes. The two
-/// branches of a nested transaction exclude each other, so they may use the same key.
-fn intervals(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deletes), RpcError> {
-    // Three passes in etcd's order: deletes, nested transactions, puts. The order decides which requests are rejected.
-    let mut deletes = Deletes::default();
-    for op in ops {
-        if let Some(Request::RequestDeleteRange(request)) = &op.request {
-            deletes.insert(request);
-        }
-    }
-    deletes.normalize();
-
-    let mut puts: HashSet<Bytes> = HashSet::new();
-    for op in ops {
-        let Some(Request::RequestTxn(nested)) = &op.request else { continue };
-        let (then_puts, then_deletes) = intervals(&nested.success)?;
-        let (else_puts, else_deletes) = intervals(&nested.failure)?;
-        for key in &then_puts {
-            if deletes.holds(key) || !puts.insert(key.clone()) {
-                return Err(error::DUPLICATE_KEY);
-            }
-        }
-        for key in else_puts {
-            if deletes.holds(&key) || (puts.contains(&key) && !then_puts.contains(&key)) {
-                return Err(error::DUPLICATE_KEY);
-            }
-            puts.insert(key);
-        }
-        // Added only after the puts were checked, so as in etcd a delete does not conflict with an earlier sibling's
-        // put.
-        deletes.union(then_deletes);
-        deletes.union(else_deletes);
-    }
-
-    for op in ops {
-        let Some(Request::RequestPut(request)) = &op.request else { continue };
-        if deletes.holds(&request.key) || !puts.insert(request.key.clone()) {
-            return Err(error::DUPLICATE_KEY);
-        }
-    }
-    Ok((puts, deletes))
 }
 
 /// etcd's estimate of how many bytes a request adds to the store, for the quota check.
