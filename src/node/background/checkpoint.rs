@@ -269,8 +269,14 @@ impl CheckpointPolicy {
         if store.is_short_of_space() { full_bytes } else { self.memory.share(full_bytes) }
     }
 
+    /// The pages of readers get less room while memory is tight. They would displace the page cache, which the checkpoint that
+    /// frees them needs.
     fn heap_bytes_max(&self, store: &Store) -> u64 {
-        self.share(store, HEAP_BYTES_MAX) + self.extra(store)
+        if store.is_short_of_space() {
+            return HEAP_BYTES_MAX + self.extra(store);
+        }
+        let kept = self.memory.client_share((HEAP_BYTES_MAX - CHANGED.total) as usize) as u64;
+        self.memory.share(CHANGED.total) + kept + self.extra(store)
     }
 
     /// Returns the current limit on dirty store pages, in bytes. Above it, client writes have to wait for the disk.
@@ -747,16 +753,17 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_readers_keep_are_written_at_once_while_memory_is_tight() {
+    fn pages_that_readers_keep_throttle_writes_and_are_written_at_once_while_memory_is_tight() {
         for (used_mib, is_written) in [(100, false), (200, true)] {
             let mut fixture = Fixture::new();
             fixture.policy.memory =
                 MemoryBudget { limit_bytes: 256 << 20, used_bytes: used_mib << 20 };
-            let _readers = Vec::from_iter((0..6).map(|_| {
+            let _readers = Vec::from_iter((0..12).map(|_| {
                 fixture.put(0..4);
                 fixture.store.read_view()
             }));
-            assert!(fixture.store.kept_bytes() > 19 << 20);
+            assert!(fixture.store.kept_bytes() > 43 << 20);
+            assert_eq!(fixture.is_choked(), is_written);
             fixture.run(false);
             assert_eq!(fixture.store.kept_bytes() < 1 << 20, is_written);
         }
