@@ -212,6 +212,11 @@ fn flood_of_cold_reads_waits_for_the_disk_and_leaves_room_for_others() {
         peer.take(&mut fixture);
         let is_answered = |it: &u32| peer.status(*it).0.is_some();
         assert!(!streams.iter().any(is_answered), "a read has blocked the thread");
+        let metrics = fixture.server.core.render_metrics(&fixture.server.connections);
+        let waiting = metrics
+            .lines()
+            .find_map(|it| it.strip_prefix("ringd_waiting_calls{resource=\"disk\"} "));
+        assert!(waiting.is_some_and(|it| it.parse::<u32>().unwrap() > 4_000), "{waiting:?}");
         let mut modest = fixture.connect();
         let stream = modest.call(&mut fixture, RANGE, &get(99));
         assert!((2..8).contains(&load_for(&mut fixture, &mut modest, stream)));
