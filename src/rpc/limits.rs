@@ -42,7 +42,7 @@ pub const CONNECTION_OUTPUT_MAX_BYTES: usize = 64 << 20;
 pub const OUTPUT_BYTES_MAX: usize = 64 << 20;
 /// That share is at least this. Chosen so that a stream which its client does not read leaves room for others.
 pub const OUTPUT_SHARE_MIN_BYTES: usize = 2 * STREAM_OUTPUT_MAX_BYTES;
-/// Beyond this much unsent output in all, a connection may have only two frames. The minimum shares of hundreds of
+/// Beyond this much unsent output in all, a connection reads no key while two frames of replies are unsent. The minimum shares of hundreds of
 /// connections that do not read would otherwise add up to gigabytes.
 pub const OUTPUT_CROWDED_BYTES: usize = 4 * OUTPUT_BYTES_MAX;
 

@@ -212,7 +212,12 @@ fn many_connections_that_read_nothing_hold_little_without_a_budget() {
     {
         let mut flood = Flood::new(1_000);
         flood.fill(40, 50_000);
+        // The modest client has a watch that it does not read.
+        let watch = flood.peers[0].open(&mut flood.fixture, WATCH, &[]);
+        flood.repeat((0, watch), &create("key/0".into()), 1);
+        (0..8).for_each(|_| flood.fill(1, 50_000));
         let Flood { fixture, peers, .. } = &mut flood;
+        assert!(fixture.server.connections.output.bytes() > 200_000);
         for peer in &mut peers[1..] {
             (0..calls).for_each(|_| _ = peer.call(fixture, path, request));
         }

@@ -31,11 +31,24 @@ impl Connection {
         // This limit also stops the streams that their client does read, so it shrinks later.
         let hard = self.output.fair_share_of(2).unwrap_or(usize::MAX);
         let hard = hard.clamp(2 * limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
-        if self.output.total() > limits::OUTPUT_CROWDED_BYTES {
-            let least = limits::STREAM_OUTPUT_MIN_BYTES;
-            return (queued, Limits { soft: least, scan: 2 * least, hard: 2 * least });
-        }
+        let soft = if self.is_crowded() { limits::STREAM_OUTPUT_MIN_BYTES } else { soft };
         (queued, Limits { soft, scan, hard })
+    }
+
+    #[inline]
+    fn is_crowded(&self) -> bool {
+        self.output.total() > limits::OUTPUT_CROWDED_BYTES
+    }
+
+    /// Whether more than `bytes` of the `queued` output belong to calls that have ended. So a watch that the client does not
+    /// read is left out.
+    #[cold]
+    fn has_unread_replies(&mut self, queued: usize, bytes: usize) -> bool {
+        if queued <= bytes {
+            return false;
+        }
+        let streams = Vec::from_iter(self.calls.keys().copied());
+        queued > bytes + streams.into_iter().map(|it| self.queued(it)).sum::<usize>()
     }
 
     /// Updates this connection's part of all unsent output, and returns it.
@@ -58,6 +71,12 @@ impl Connection {
             return true;
         }
         let (queued, limits) = self.output();
+        if matches!(class, Class::Read | Class::Scan)
+            && self.is_crowded()
+            && self.has_unread_replies(queued, 2 * limits::STREAM_OUTPUT_MIN_BYTES)
+        {
+            return true;
+        }
         match class {
             Class::Scan | Class::Usage | Class::History => queued >= limits.scan,
             Class::Read => queued >= limits.hard,
