@@ -49,8 +49,8 @@ pub const OUTPUT_CROWDED_BYTES: usize = 4 * OUTPUT_BYTES_MAX;
 /// While all waiting calls together take more memory than this, connections with more than an equal share are not read.
 /// That holds for their requests, and separately for [`CALL_BYTES`] of each unary call without a response.
 pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
-/// [`WAITING_CALLS_BYTES_MAX`] holds the calls of at least this many reads from sockets.
-pub const FULL_READS_MIN: usize = 32;
+/// Twice [`WAITING_CALLS_BYTES_MAX`] holds the calls of at least this many reads from sockets.
+pub const FULL_READS_MIN: usize = 64;
 
 /// The estimated memory of an open call, without its request.
 pub const CALL_BYTES: usize = 1 << 10;

@@ -203,6 +203,13 @@ fn reads_of_small_calls_shrink_with_the_budget_and_those_of_large_ones_do_not() 
 }
 
 #[test]
+fn read_stays_long_beside_many_connections_with_few_calls() {
+    let mut flood = Flood::new(2_000);
+    (0..2_000).for_each(|at| flood.call(at, PUT, &put("a", vec![])));
+    assert_eq!(flood.fixture.server.connections.calls_per_read(), (65_536 - 2_000) / 64);
+}
+
+#[test]
 fn many_connections_that_read_nothing_hold_little_without_a_budget() {
     let all = RangeRequest { range_end: "key0".into(), serializable: true, ..get("key/") };
     let one = RangeRequest { serializable: true, ..get("key/1") };

@@ -737,7 +737,7 @@ impl Connections {
 
     /// The number of calls that one read from a socket should bring at most.
     pub(crate) fn calls_per_read(&self) -> usize {
-        (self.unary_calls.part(limits::FULL_READS_MIN) / limits::CALL_BYTES).max(limits::FEW_CALLS)
+        (self.unary_calls.step(limits::FULL_READS_MIN) / limits::CALL_BYTES).max(limits::FEW_CALLS)
     }
 
     /// Runs the timers of all connections: the timeout for a new connection's first bytes, and HTTP/2's timers for the

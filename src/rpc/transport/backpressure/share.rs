@@ -28,9 +28,10 @@ impl Total {
         self.0.used.get().0
     }
 
-    /// An equal part of the limit for each connection that has any bytes, but for at least `parts` of them.
-    pub fn part(&self, parts: usize) -> usize {
-        self.0.limit.get() / self.0.used.get().1.max(parts)
+    /// What one connection may add at once: an equal part of the limit, or a `parts`-th of what is left of twice the limit.
+    pub fn step(&self, parts: usize) -> usize {
+        let (limit, (sum, holders)) = (self.0.limit.get(), self.0.used.get());
+        (limit.saturating_mul(2).saturating_sub(sum) / parts).max(limit / holders.max(parts))
     }
 
     pub fn set_limit(&self, bytes: usize) {
