@@ -149,9 +149,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Estimates the bytes of further input that open this many streams.
-    pub(crate) fn input_bytes_of(&self, streams: usize) -> usize {
-        self.bytes_per_stream.saturating_mul(streams)
+    pub(crate) fn bytes_per_stream(&self) -> usize {
+        self.bytes_per_stream
     }
 
     pub fn poll_event(&mut self) -> Option<Event> {

@@ -194,7 +194,8 @@ fn reads_of_small_calls_shrink_with_the_budget_and_those_of_large_ones_do_not() 
             let budget = MemoryBudget { limit_bytes: 256 << 20, used_bytes: used_mib << 20 };
             flood.fixture.server.set_memory_budget(budget);
             flood.time(0, PUT, &put("a", vec![0; value_bytes]));
-            flood.fixture.endpoint().read_bytes_max(flood.peers[0].id)
+            let endpoint = flood.fixture.endpoint();
+            endpoint.calls_per_read() * endpoint.bytes_per_call(flood.peers[0].id).unwrap()
         };
         let (small, tight) = (next_read(0, 1), next_read(200, 1));
         assert!(small < 32 << 10 && tight == small / 8, "{small} {tight}");

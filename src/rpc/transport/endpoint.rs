@@ -49,16 +49,20 @@ pub trait Endpoint {
 
 /// An [`Endpoint`] that also sizes the reads of its sockets.
 pub(crate) trait SizedReads: Endpoint {
-    /// The most that the next read should take. A call takes twenty times as much memory as its input, and
+    /// The most calls that one read should bring. A call takes twenty times as much memory as its input, and
     /// [`Endpoint::wants_read`] is asked only between two reads.
-    fn read_bytes_max(&mut self, id: ConnId) -> usize;
+    fn calls_per_read(&self) -> usize;
+    /// The recent input of an HTTP/2 connection for each call.
+    fn bytes_per_call(&mut self, id: ConnId) -> Option<usize>;
 }
 
 impl SizedReads for Server {
-    fn read_bytes_max(&mut self, id: ConnId) -> usize {
-        let calls = self.connections.calls_per_read();
-        let h2 = self.connections.get(id).and_then(|it| it.own_h2());
-        h2.map_or(usize::MAX, |h2| h2.input_bytes_of(calls))
+    fn calls_per_read(&self) -> usize {
+        self.connections.calls_per_read()
+    }
+
+    fn bytes_per_call(&mut self, id: ConnId) -> Option<usize> {
+        Some(self.connections.get(id)?.own_h2()?.bytes_per_stream())
     }
 }
 

@@ -152,9 +152,19 @@ impl Clients {
         let (at_us, bytes) = (self.clock.now_us(), data.len());
         let mut endpoint = self.endpoint.borrow_mut();
         endpoint.receive(connection.id(), data, at_us / 1_000);
-        connection.read_bytes_max.set(endpoint.read_bytes_max(connection.id()));
+        let per_call = endpoint.bytes_per_call(connection.id());
+        let bytes_max =
+            per_call.map_or(usize::MAX, |it| it.saturating_mul(endpoint.calls_per_read()));
+        connection.read_bytes_max.set(bytes_max);
+        let bytes_per_call = per_call.unwrap_or(bytes);
         let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
-        connection.last_read.set(LastRead { at_us, took_us, bytes, ..connection.last_read.get() });
+        connection.last_read.set(LastRead {
+            at_us,
+            took_us,
+            bytes,
+            bytes_per_call,
+            ..connection.last_read.get()
+        });
         self.wake.notify();
     }
 

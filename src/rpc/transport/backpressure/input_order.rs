@@ -1,9 +1,13 @@
 //! Orders the sockets that wait to be read, because a turn may end before all of them are.
 
+use std::hash::Hash;
+
 use rustc_hash::FxHashMap;
 
 /// A socket that has waited gets about this much time for its next read. That is enough for a hundred small calls.
 const READ_US: u64 = 250;
+/// A call of up to this many bytes takes a few microseconds to decode.
+const SMALL_CALL_BYTES: usize = 512;
 
 /// The last read of a socket.
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,6 +18,7 @@ pub(crate) struct LastRead {
     /// The time that handling its input took, or 0 if that was not measured.
     pub took_us: u64,
     pub bytes: usize,
+    pub bytes_per_call: usize,
 }
 
 impl LastRead {
@@ -25,17 +30,27 @@ impl LastRead {
 
 /// Clients take turns. The sockets of each are ordered by the time at which their last read would have ended, had all of them
 /// shared the processor. So cheap input passes expensive input, but no socket waits longer than one pass over all of them.
+///
+/// The sockets with small calls and the others have one such order each, and alternate. Otherwise 200 small calls a second would
+/// be more than an equal share among thousands of sockets.
 pub(crate) fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<Item = T> {
     let count = sockets.len() as u64;
     let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
     let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
     sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
-    let mut earlier = FxHashMap::<u64, u32>::default();
-    for (round, last, _) in &mut sockets {
-        *round = *earlier.entry(last.client).and_modify(|it| *it += 1).or_default();
+    let is_large = |last: &LastRead| last.bytes_per_call > SMALL_CALL_BYTES;
+    take_turns(&mut sockets, |last| (last.client, is_large(last)));
+    take_turns(&mut sockets, is_large);
+    sockets.into_iter().map(|(.., socket)| socket)
+}
+
+/// Reorders the sockets so that their groups take turns, and keeps the order within each group.
+fn take_turns<T, G: Hash + Eq>(sockets: &mut [(u32, LastRead, T)], group: impl Fn(&LastRead) -> G) {
+    let mut earlier = FxHashMap::<G, u32>::default();
+    for (round, last, _) in sockets.iter_mut() {
+        *round = *earlier.entry(group(last)).and_modify(|it| *it += 1).or_default();
     }
     sockets.sort_by_key(|(round, ..)| *round);
-    sockets.into_iter().map(|(.., socket)| socket)
 }
 
 #[cfg(test)]
@@ -56,7 +71,7 @@ mod tests {
                 if now_us < end_us {
                     let (client, took_us) = sockets[at];
                     (reads[at], *last) =
-                        (LastRead { client, at_us: now_us, took_us, bytes: 0 }, turn);
+                        (LastRead { client, at_us: now_us, took_us, ..LastRead::default() }, turn);
                     now_us += took_us;
                 }
             }
@@ -82,6 +97,18 @@ mod tests {
     fn next_read_is_longer_for_bytes_that_are_cheap() {
         let next = |took_us| LastRead { bytes: 4_000, took_us, ..LastRead::default() }.fair_bytes();
         assert_eq!([0, 10, 250, 1_000].map(next), [0, 100_000, 4_000, 1_000]);
+    }
+
+    #[test]
+    fn small_and_large_calls_alternate_whatever_their_clients() {
+        for (clients, many, one) in [(1, 2_000, 100), (1_000, 2_000, 100), (1_000, 100, 2_000)] {
+            let read = |at: u64| {
+                let bytes_per_call = if at == 999 { one } else { many };
+                LastRead { client: at % clients, at_us: at, bytes_per_call, ..LastRead::default() }
+            };
+            let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
+            assert!(order.take(2).any(|at| at == 999));
+        }
     }
 
     #[test]

@@ -287,11 +287,13 @@ fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -
 }
 
 impl SizedReads for IoWorker {
-    fn read_bytes_max(&mut self, id: ConnId) -> usize {
-        match self.connections.get(&id).map(|it| &it.protocol) {
-            Some(WireProtocol::Http2(h2)) => h2.input_bytes_of(self.calls_per_read),
-            _ => usize::MAX,
-        }
+    fn calls_per_read(&self) -> usize {
+        self.calls_per_read
+    }
+
+    fn bytes_per_call(&mut self, id: ConnId) -> Option<usize> {
+        let WireProtocol::Http2(h2) = &self.connections.get(&id)?.protocol else { return None };
+        Some(h2.bytes_per_stream())
     }
 }
 
