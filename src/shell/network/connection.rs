@@ -176,26 +176,35 @@ async fn unless_paused<T>(
 
 /// The most that the next read of a connection takes. It shrinks after a pause, because one full read can bring a
 /// thousand calls before the server is asked again. It doubles with each read that fills it.
-struct ReadSize(usize);
+struct ReadSize {
+    bytes: usize,
+    /// The full reads since other tasks have run.
+    reads: u64,
+}
 
 impl ReadSize {
-    const FIRST: ReadSize = ReadSize(READ_AFTER_PAUSE_BYTES);
+    const FIRST: ReadSize = ReadSize { bytes: READ_AFTER_PAUSE_BYTES, reads: 0 };
 
     fn after_pause(connection: &Connection) -> ReadSize {
-        ReadSize(
-            connection.last_read.get().fair_bytes().clamp(READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES),
-        )
+        let bytes = connection.last_read.get().fair_bytes();
+        ReadSize { bytes: bytes.clamp(READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES), reads: 0 }
     }
 
     fn limit(&mut self, connection: &Connection) {
         // The input of a closed connection is only drained.
         if connection.is_open() {
-            self.0 = self.0.min(connection.read_bytes_max.get().max(READ_MIN_BYTES));
+            self.bytes = self.bytes.min(connection.read_bytes_max.get().max(READ_MIN_BYTES));
         }
     }
 
-    fn grow(&mut self) {
-        self.0 = (2 * self.0).min(READ_CHUNK_BYTES);
+    /// More data may be ready after a full read. Other connections and the event loop usually run first.
+    async fn after_full_read(&mut self, connection: &Connection) {
+        let is_largest = self.bytes == READ_CHUNK_BYTES;
+        (self.bytes, self.reads) = ((2 * self.bytes).min(READ_CHUNK_BYTES), self.reads + 1);
+        if !(is_largest && connection.last_read.get().may_repeat(self.reads)) {
+            self.reads = 0;
+            futures_lite::future::yield_now().await;
+        }
     }
 }
 
@@ -206,7 +215,7 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
         size.limit(&connection);
         let read = poll_fn(|context| {
             clients.input.borrow_mut().poll_fill(|window| {
-                let len = window.len().min(size.0);
+                let len = window.len().min(size.bytes);
                 connection.socket.poll_read(context, &mut window[..len])
             })
         });
@@ -218,14 +227,12 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
             // The client may have closed only its sending side, and still wait for responses.
             Ok(data) if data.is_empty() => return clients.half_closed(&connection),
             Ok(data) => {
-                let filled = data.len() >= READ_WINDOW_MIN_BYTES.min(size.0);
+                let filled = data.len() >= READ_WINDOW_MIN_BYTES.min(size.bytes);
                 if connection.is_open() {
                     clients.received(&connection, data);
                 }
                 if filled {
-                    size.grow();
-                    // More data may be ready. Let other connections and the event loop run first.
-                    futures_lite::future::yield_now().await;
+                    size.after_full_read(&connection).await;
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -245,17 +252,14 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
                 clients.received(&connection, data);
             }
         };
-        let ciphertext = (&clients.tls.ciphertext, size.0);
+        let ciphertext = (&clients.tls.ciphertext, size.bytes);
         let read = tls::read(&connection.socket, session, ciphertext, &clients.input, take);
         let Some(read) = unless_paused(&clients, &connection, read).await else {
             size = ReadSize::after_pause(&connection);
             continue;
         };
         match read {
-            ReadOutcome::Some { filled: true } => {
-                size.grow();
-                futures_lite::future::yield_now().await;
-            }
+            ReadOutcome::Some { filled: true } => size.after_full_read(&connection).await,
             ReadOutcome::Some { filled: false } => {}
             ReadOutcome::End => return clients.half_closed(&connection),
             ReadOutcome::Failed(error) => {

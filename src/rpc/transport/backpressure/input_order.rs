@@ -26,6 +26,11 @@ impl LastRead {
     pub fn fair_bytes(self) -> usize {
         (self.bytes as u64 * READ_US).checked_div(self.took_us).unwrap_or(0) as usize
     }
+
+    /// Whether another such read fits into [`READ_US`], after this many in a row. One read is too short for large values.
+    pub fn may_repeat(self, reads: u64) -> bool {
+        (1..=READ_US).contains(&(self.took_us * (reads + 1)))
+    }
 }
 
 /// Clients take turns. The sockets of each are ordered by the time at which their last read would have ended, had all of them
@@ -109,6 +114,13 @@ mod tests {
             let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
             assert!(order.take(2).any(|at| at == 999));
         }
+    }
+
+    #[test]
+    fn measured_reads_repeat_until_their_time_is_used() {
+        let reads =
+            |took_us| (1..).find(|it| !LastRead { took_us, ..LastRead::default() }.may_repeat(*it));
+        assert_eq!([0, 50, 200].map(reads), [1, 5, 1].map(Some));
     }
 
     #[test]
