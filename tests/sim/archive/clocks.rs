@@ -66,7 +66,15 @@ impl Archive {
                 it.1 = 0;
             }
         }
-        let is_recorded = writers.values().any(|it| (it.0..=it.1).contains(&ms));
+        // A deposed leader may still measure its clock, but records no state.
+        let has_state = |name: &&String| {
+            !name.contains("/annotations/")
+                || ["-idle", "-stop", "-snapshot"].iter().any(|it| name.ends_with(it))
+        };
+        let states = self.objects.keys().filter(has_state).filter_map(|name| times(name));
+        let is_recorded = states
+            .filter(|(.., last_ms)| ms <= *last_ms)
+            .any(|(writer, ..)| (writers[writer].0..=writers[writer].1).contains(&ms));
         writers.values().any(|(first_ms, prompt_ms, last_ms)| {
             *prompt_ms < ms.min(*last_ms) && (!is_recorded || (first_ms..=last_ms).contains(&&ms))
         })
