@@ -251,10 +251,10 @@ fn removed_member_names_a_remedy_if_its_cluster_is_gone() {
     run(120_000_617);
 }
 
-/// Regression test. With this seed, a late message of a crashed only voter raised an alarm that named no remedy.
+/// With this seed, the leader crashes between the alarm for a member and its removal.
 #[test]
-fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
-    run(120_001_003);
+fn alarm_for_a_member_that_is_not_removed_after_all_names_its_remedy() {
+    assert!(run(120_001_003).counts.contains_key("looks at a member that stayed after its alarm"));
 }
 
 /// Regression test. With this seed, a restored founder ran on an outline at once, and then took its store for a foreign one.

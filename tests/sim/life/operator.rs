@@ -213,6 +213,17 @@ impl World {
         let damaged = &self.life.injected.lost | &self.life.injected.doubtful;
         let replaced = &(&damaged | &self.life.injected.imitated) & &self.life.removed;
         self.disarm_where(SPLIT_ALARM, |id| replaced.contains(&id));
+
+        // The alarm is appended before the removal. If the leader crashes between them, the member may recover and stay.
+        let is_named = |id: &u64| {
+            let line = format!("a copied store; raising the alarm of type 4 member=\"{id:x}\"");
+            self.members.keys().any(|host| log::last_remedy_us(*host, &line).is_some())
+        };
+        let kept = Vec::from_iter((&damaged - &self.life.removed).into_iter().filter(is_named));
+        if !kept.is_empty() {
+            self.count("looks at a member that stayed after its alarm");
+        }
+        self.disarm_where(SPLIT_ALARM, |id| kept.contains(&id));
     }
 
     /// Records that the process on `host` is about to be stopped.
