@@ -36,6 +36,12 @@ impl Backup {
         Backup { index: applier.applied_index(), entries, digest }
     }
 
+    /// A restore of the continuous backup clears the alarms, unlike that of a snapshot.
+    pub fn without_alarms(mut self) -> Backup {
+        self.entries.retain(|(bucket, ..)| *bucket != "alarm");
+        self
+    }
+
     /// Replaces the data of the stopped `member` with this backup, as `ringd snapshot restore` does.
     pub fn restore(&self, member: &mut Member) {
         let (founders, id, _) = member.initial.clone();

@@ -251,6 +251,19 @@ fn removed_member_names_a_remedy_if_its_cluster_is_gone() {
     run(120_000_617);
 }
 
+/// Regression test. A late message of a crashed only voter raised an alarm that named no remedy.
+#[test]
+fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
+    let world = run(120_002_477);
+    assert!(world.members.keys().any(|it| crate::log::last_remedy_us(*it, "late mess").is_some()));
+}
+
+/// With this seed, all volumes are lost while CORRUPT is raised.
+#[test]
+fn founders_restore_no_alarm_of_the_lost_cluster() {
+    run(120_001_043);
+}
+
 /// With this seed, the leader crashes between the alarm for a member and its removal.
 #[test]
 fn alarm_for_a_member_that_is_not_removed_after_all_names_its_remedy() {

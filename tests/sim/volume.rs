@@ -224,7 +224,7 @@ impl Volume for Mounted<'_> {
     fn restore(&mut self, timeline: &str, cluster: &Cluster, id: u64) -> Result<String, Failure> {
         self.member.has_failed_restore = self.expect_room().is_err();
         self.expect_room()?;
-        let backup = Backup::of(&mut self.archive.latest_of(timeline)?);
+        let backup = Backup::of(&mut self.archive.latest_of(timeline)?).without_alarms();
         self.perform(|member| {
             assert!(!member.has_data, "a restore replaces data");
             backup.restore_as(member, cluster, id);
