@@ -337,6 +337,7 @@ impl Connection {
         let window = stream.send_window.available();
         if window == 0 {
             // A SETTINGS frame closed the window after the stream became ready.
+            stream.unpin();
             self.streams.pop_ready();
             return true;
         }
@@ -356,17 +357,21 @@ impl Connection {
         let end_stream = is_drained && stream.ending == Ending::WithData;
         let flags = if end_stream { flags::END_STREAM } else { 0 };
         FrameHeader { length: len, kind: Kind::Data, flags, stream: id }.write(out.buffer());
+        let is_same_chunk = stream.queue.front().is_some_and(|it| len < it.len());
+        stream.pinned_bytes = len + if is_same_chunk { stream.pinned_bytes } else { 0 };
         move_out(&mut stream.queue, len, out);
         self.pings.on_response_sent();
         if !is_drained {
-            match is_blocked {
-                true => self.streams.pop_ready(),
-                false => self.streams.rotate_ready(),
+            if is_blocked {
+                stream.unpin();
+                self.streams.pop_ready();
+            } else {
+                self.streams.rotate_ready();
             }
             return true;
         }
         // Free the queue's allocation, because a watch stream may now stay idle for a long time.
-        stream.queue = VecDeque::new();
+        (stream.queue, stream.pinned_bytes) = (VecDeque::new(), 0);
         let ending = std::mem::replace(&mut stream.ending, Ending::Open);
         let signal = match ending {
             Ending::Open => None,

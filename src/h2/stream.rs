@@ -138,6 +138,8 @@ pub(super) struct Stream {
     /// DATA not yet sent. `queued_bytes` is its total length.
     pub queue: VecDeque<Bytes>,
     pub queued_bytes: usize,
+    /// At least the sent bytes that the first chunk of `queue` still keeps in memory.
+    pub pinned_bytes: usize,
     /// The previous and the next stream in the connection's round-robin queue of streams with DATA to send. `None` if
     /// this stream is not in that queue.
     pub links: Option<Links>,
@@ -165,7 +167,16 @@ impl Stream {
             held_bytes: 0,
             queue: VecDeque::new(),
             queued_bytes: 0,
+            pinned_bytes: 0,
             links: None,
+        }
+    }
+
+    /// Copies the rest of a chunk that is sent in large part. Limits count only unsent bytes, so the last bytes of many responses
+    /// would otherwise keep gigabytes.
+    pub fn unpin(&mut self) {
+        if let Some(rest) = self.queue.front_mut().filter(|it| it.len() <= 2 * self.pinned_bytes) {
+            (*rest, self.pinned_bytes) = (Bytes::copy_from_slice(rest), 0);
         }
     }
 

@@ -361,6 +361,24 @@ fn data_frames_are_sent_round_robin_across_streams() {
 }
 
 #[test]
+fn short_rest_of_a_blocked_response_does_not_keep_all_of_it() {
+    for (len, is_freed) in [(70_000, true), (1_000_000, false)] {
+        let mut connection = started(Limits::default(), &[]);
+        let input = [window_update(0, 1 << 20), request(1, ES)];
+        connection.receive(Bytes::from(input.concat()), 0).unwrap();
+        let data = Bytes::from_iter((0..len).map(|n: usize| (n % 251) as u8));
+        connection.send_data(StreamId(1), data.clone(), true);
+        let payload = |connection: &mut Connection| {
+            Vec::from_iter(output(connection).into_iter().flat_map(|frame| frame.payload))
+        };
+        let first = payload(&mut connection);
+        assert_eq!(data.is_unique(), is_freed);
+        connection.receive(Bytes::from(window_update(1, 1 << 20)), 0).unwrap();
+        assert!([first, payload(&mut connection)].concat() == data);
+    }
+}
+
+#[test]
 fn long_header_block_is_sent_with_continuation_frames() {
     let mut connection = started(Limits::default(), &[(0x1, 0)]);
     connection.receive(Bytes::from(request(1, ES)), 0).unwrap();
