@@ -197,9 +197,8 @@ pub const BACKLOGS_MAX: usize = 16;
 pub const REPORTED_BYTES_MAX: usize = 256 << 10;
 
 /// Reporting threshold of an I/O worker thread: once it has written this many more bytes to a connection, it tells the
-/// main thread. Until that report, the main thread counts the bytes as unsent. Chosen to be well below the output
-/// limits at which the main thread would pause the connection's responses.
-pub const UNREPORTED_BYTES_MAX: usize = STREAM_OUTPUT_MAX_BYTES / 4;
+/// main thread. The budget leaves out this much of each connection's output, so it is within the estimate for a connection.
+pub const UNREPORTED_BYTES_MAX: usize = 4 << 10;
 /// Once an I/O worker thread has sent this many bytes of streamed responses, it wakes the main thread and reports them.
 /// The main thread pauses a stream that seems to have too much unsent output, so the value is chosen below the smallest
 /// limit for such a pause.

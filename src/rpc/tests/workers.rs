@@ -106,6 +106,23 @@ fn unread_range_responses_use_bounded_memory_that_cancelling_frees() {
 }
 
 #[test]
+fn short_unsent_output_at_an_io_worker_counts_until_it_is_sent() {
+    let (mut fixture, mut peer) = filled();
+    let counted = |fixture: &mut Fixture| {
+        let connections = &mut fixture.server.connections;
+        let ids = connections.ids().into_iter();
+        ids.map(|id| connections.get(id).unwrap().count_output()).sum::<usize>()
+    };
+    for _ in 0..5 {
+        peer.call(&mut fixture, RANGE, &RangeRequest { key: "k0001".into(), ..Default::default() });
+    }
+    fixture.settle();
+    assert!(counted(&mut fixture) > 40_000);
+    work(&mut fixture, &mut peer);
+    assert!(counted(&mut fixture) < limits::STREAM_OUTPUT_MIN_BYTES);
+}
+
+#[test]
 fn io_worker_sends_past_events_unless_the_watch_is_cancelled() {
     for cancels in [false, true] {
         let (mut fixture, mut peer) = filled();

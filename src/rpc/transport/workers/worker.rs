@@ -39,6 +39,7 @@ pub struct IoWorker {
 struct Outbox {
     events: WorkerEvents,
     input_bytes: usize,
+    bytes_sent: usize,
     stream_bytes_sent: usize,
     /// Whether the collected events must be sent to the main thread now, because it may be waiting for one of them.
     /// Otherwise the I/O worker thread keeps collecting, to avoid waking the main thread needlessly.
@@ -251,7 +252,10 @@ impl WorkerConnection {
         let gone = self.counted_total.saturating_sub(queued_total);
         if gone >= limits::UNREPORTED_BYTES_MAX {
             self.counted_total -= gone;
-            outbox.push(id, WorkerEvent::Sent(gone));
+            outbox.events.list.push((id, WorkerEvent::Sent(gone)));
+            // Less than this holds up no call.
+            outbox.bytes_sent += gone;
+            outbox.is_urgent |= outbox.bytes_sent >= limits::STREAM_OUTPUT_MIN_BYTES;
         }
     }
 }
