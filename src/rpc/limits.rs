@@ -49,6 +49,9 @@ pub const OUTPUT_CROWDED_BYTES: usize = 4 * OUTPUT_BYTES_MAX;
 /// While all waiting calls together take more memory than this, connections with more than an equal share are not read.
 /// That holds for their requests, and separately for [`CALL_BYTES`] of each unary call without a response.
 pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
+/// A connection whose calls wait for output must be read. So beyond this much memory of all open calls, its new ones are refused
+/// if it has more than an equal share.
+pub const UNREAD_CALLS_BYTES_MAX: usize = 4 * WAITING_CALLS_BYTES_MAX;
 /// Twice [`WAITING_CALLS_BYTES_MAX`] holds the calls of at least this many reads from sockets.
 pub const FULL_READS_MIN: usize = 64;
 

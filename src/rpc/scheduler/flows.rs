@@ -137,6 +137,10 @@ impl Flows {
             && !self.large_messages.is_beyond_fair_share()
     }
 
+    pub fn waits_for_output(&self) -> bool {
+        self.flows.iter().any(|it| it.waits_for == Some(Resource::Output))
+    }
+
     /// Whether the jobs take too much memory for a further one of any size.
     pub fn is_full(&self) -> bool {
         self.memory.bytes() >= limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX

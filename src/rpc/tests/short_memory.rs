@@ -6,7 +6,7 @@ use super::greedy_streams::{WATCH, create};
 use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::{LeaseGrantRequest, RangeRequest};
 use crate::proto::v3electionpb::LeaderRequest;
-use crate::rpc::ListenerKind;
+use crate::rpc::{ListenerKind, limits};
 
 const TOO_MANY: &str = "etcdserver: too many requests";
 
@@ -79,6 +79,24 @@ fn calls_behind_unread_responses_are_refused() {
     }
     let admitted = streams.iter().filter(|it| flood.peers[0].status(**it).1 != TOO_MANY).count();
     assert!((14_000..14_300).contains(&admitted), "{admitted}");
+    flood.time(1, PUT, &put("a", vec![]));
+}
+
+#[test]
+fn calls_behind_unread_responses_have_a_limit_with_any_budget() {
+    let mut flood = Flood::new(2);
+    flood.fill(1, 900_000);
+    let calls_max = limits::UNREAD_CALLS_BYTES_MAX / limits::CALL_BYTES;
+    let mut peers = [(); 20].map(|()| flood.fixture.connect());
+    let request = RangeRequest { serializable: true, ..get("key/0") };
+    for _ in 0..calls_max / 1_000 + 20 {
+        for peer in &mut peers {
+            (0..50).for_each(|_| _ = peer.call(&mut flood.fixture, RANGE, &request));
+        }
+        flood.turn();
+    }
+    let calls: usize = flood.fixture.server.connections.iter().map(|it| it.unary_calls()).sum();
+    assert!((calls_max..calls_max + 1_000).contains(&calls), "{calls}");
     flood.time(1, PUT, &put("a", vec![]));
 }
 

@@ -280,7 +280,7 @@ pub struct Connection {
     /// towards the connection's number of unanswered unary calls.
     pub(crate) large: LargeRequests,
     /// The memory of the unary calls that wait for their response, without their requests.
-    waiting: Share,
+    pub(super) waiting: Share,
     /// The memory of the unanswered lease renewals, also those of ended streams.
     pub(crate) renewals: Share,
     /// The large requests of the calls that wait for anything but the scheduler and the log, such as a read index.

@@ -27,6 +27,14 @@ impl Connection {
         self.calls.len() - self.unary_calls().min(UNCOUNTED_UNARY_CALLS)
     }
 
+    /// Calls that wait for output do not stop the reading of their socket, so they need a limit with any budget.
+    #[inline]
+    fn has_too_many_unread_calls(&self) -> bool {
+        self.waiting.is_beyond_share_of(limits::UNREAD_CALLS_BYTES_MAX)
+            && !self.has_few_calls()
+            && self.flows.waits_for_output()
+    }
+
     /// Updates this connection's part of the memory of all streams and watchers, and returns it.
     #[inline]
     pub(crate) fn count_lasting(&mut self) -> usize {
@@ -47,8 +55,9 @@ impl Core {
     /// Like [`Core::admits_lasting`], for a new call. A connection may always have a few.
     #[inline]
     pub(crate) fn admits_call(&mut self, connection: &mut Connection) -> bool {
-        connection.lasting_calls() < limits::FEW_CALLS
-            || self.admits_lasting(connection, CALL_BYTES)
+        !connection.has_too_many_unread_calls()
+            && (connection.lasting_calls() < limits::FEW_CALLS
+                || self.admits_lasting(connection, CALL_BYTES))
     }
 
     pub(crate) fn admits_lease(&mut self, connection: &mut Connection) -> bool {

@@ -81,8 +81,15 @@ impl Share {
         (sum > limit).then(|| limit / holders)
     }
 
+    /// Whether all connections have more than `limit`, and this one has more than an equal share of that.
+    #[inline]
+    pub fn is_beyond_share_of(&self, limit: usize) -> bool {
+        let (sum, holders) = self.total.0.used.get();
+        sum > limit && self.bytes > limit / holders
+    }
+
     pub fn is_beyond_fair_share(&self) -> bool {
-        self.fair_share().is_some_and(|share| self.bytes > share)
+        self.is_beyond_share_of(self.total.0.limit.get())
     }
 }
 
