@@ -239,7 +239,8 @@ pub const WATCH_SLICE_EVENTS: usize = 1_024;
 pub const STALL_TIMEOUT_MS: u64 = 120_000;
 
 /// Maximum number of linearizable reads that wait for a read index. Further reads fail with `too many requests`, those
-/// of modest connections at twice this number. Chosen so that one core can serve them all in a quarter of a second.
+/// of connections with few calls at twice this number. Those of connections that have long been modest, and health checks, fail at three
+/// times as many. Chosen so that one core can serve them all in a quarter of a second.
 pub const PENDING_READS_MAX: usize = 100_000;
 
 /// Maximum number of proposals that wait for their commit. The value is twice etcd's

@@ -82,8 +82,12 @@ pub struct Reads {
 impl Reads {
     pub fn push(&mut self, read: Read) -> Result<(), RpcError> {
         // A flood must not make the reads of others fail, nor health checks.
-        let is_modest = read.caller().is_none_or(|it| it.is_one_of_few);
-        if self.len() >= limits::PENDING_READS_MAX * (1 + usize::from(is_modest)) {
+        let factor = match read.caller() {
+            Some(Caller { has_credit: false, is_one_of_few: false, .. }) => 1,
+            Some(Caller { has_credit: false, .. }) => 2,
+            _ => 3,
+        };
+        if self.len() >= limits::PENDING_READS_MAX * factor {
             return Err(error::TOO_MANY_REQUESTS);
         }
         // The read must not join a request that is already in flight: that read index may be older than a write that

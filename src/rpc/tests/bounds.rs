@@ -165,6 +165,23 @@ fn proposals_over_the_limit_wait() {
 }
 
 #[test]
+fn reads_of_a_long_modest_connection_wait_beside_those_of_a_flood() {
+    let mut fixture = Fixture::unready();
+    let mut modest = fixture.connect();
+    for _ in 0..200 {
+        modest.call(&mut fixture, RANGE, &RangeRequest { serializable: true, ..all() });
+        modest.take(&mut fixture);
+    }
+    for _ in 0..limits::PENDING_READS_MAX / 10_000 {
+        let mut peer = fixture.connect();
+        (0..10_000).for_each(|_| _ = peer.call(&mut fixture, RANGE, &all()));
+    }
+    let streams = [(); 100].map(|()| modest.call(&mut fixture, RANGE, &all()));
+    modest.take(&mut fixture);
+    assert!(streams.iter().all(|it| modest.status(*it).0.is_none()));
+}
+
+#[test]
 fn linearizable_reads_over_the_limit_are_rejected() {
     let mut fixture = Fixture::unready();
     let per_connection = 10_000;

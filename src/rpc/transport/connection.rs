@@ -69,6 +69,8 @@ pub struct Caller {
     pub cost: u32,
     /// Whether its connection had few open calls when it arrived.
     pub is_one_of_few: bool,
+    /// Whether its connection has long had few open calls. A stall may have left it with many.
+    pub has_credit: bool,
     /// How often a read has waited for pages from the disk.
     pub page_loads: u8,
 }

@@ -514,6 +514,7 @@ impl Core {
             class: Class::Other,
             cost: 0,
             is_one_of_few: connection.calls.len() <= limits::FEW_CALLS,
+            has_credit: usize::from(connection.flows.credit) > limits::FEW_CALLS,
             page_loads: 0,
         };
         // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
