@@ -15,6 +15,8 @@ pub type User = u64;
 /// The work that a user, tier or flow which was idle may do before the busy ones.
 pub const CREDIT: u64 = 1_000_000;
 
+const MEDIUM_BYTES_MAX: usize = 64 << 10;
+
 /// The tiers of a user have equal shares. So a modest connection keeps its rate beside hundreds of greedy ones, and no
 /// number of flows in one tier starves another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -25,8 +27,16 @@ pub enum Tier {
     Busy,
     /// The requests of keep-alive streams.
     Renewals,
+    /// Large writes of the size of most Kubernetes objects.
+    Medium,
     #[default]
     Expensive,
+}
+
+impl Tier {
+    pub fn of_large(bytes: usize) -> Tier {
+        if bytes <= MEDIUM_BYTES_MAX { Tier::Medium } else { Tier::Expensive }
+    }
 }
 
 #[derive(Default)]
@@ -65,6 +75,10 @@ impl<K: Copy + Eq + Hash> Shares<K> {
         }
     }
 
+    fn peek(&self) -> Option<K> {
+        self.ready.values().next().copied()
+    }
+
     fn pop(&mut self) -> Option<K> {
         let ((time, _), key) = self.ready.pop_first()?;
         self.now = self.now.max(time);
@@ -93,7 +107,7 @@ impl<K: Copy + Eq + Hash> Shares<K> {
 }
 
 /// The tiers of one user, and the flows in each.
-type Tiers<F> = (Shares<Tier>, [Shares<F>; 4]);
+type Tiers<F> = (Shares<Tier>, [Shares<F>; 5]);
 
 pub struct FairQueue<F> {
     users: Shares<User>,
@@ -136,6 +150,13 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
             }
             self.push(user, flow, Tier::Busy);
         }
+    }
+
+    /// The flow that [`FairQueue::pop`] would return.
+    pub fn peek(&self) -> Option<(User, F)> {
+        let user = self.users.peek()?;
+        let (tiers, flows) = self.flows.get(&user)?;
+        Some((user, flows[tiers.peek()? as usize].peek()?))
     }
 
     /// Removes the next flow. The caller must pass it to [`FairQueue::charge`] before the next call.

@@ -131,7 +131,10 @@ impl Scheduler {
         match obstacle {
             Some(_) => self.blocked.push((user, connection.id, class)),
             None => {
-                let tier = class.tier(self.is_modest(connection, user, class));
+                let tier = match connection.flows.get(class).first() {
+                    Some(job) if class == Class::LargeWrite => Tier::of_large(job.message_bytes()),
+                    _ => class.tier(self.is_modest(connection, user, class)),
+                };
                 connection.flows.get_mut(class).modest_user =
                     (tier == Tier::Modest).then_some(user);
                 self.queue(class).push(user, FlowId::Calls(connection.id, class), tier)

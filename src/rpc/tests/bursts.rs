@@ -8,7 +8,7 @@ use crate::apply::envelope::{self, Kind};
 use crate::grpc;
 use crate::h2::ErrorCode;
 use crate::membership::Member;
-use crate::node::{PeerMessage, Refusal};
+use crate::node::{MemoryBudget, PeerMessage, Refusal};
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest,
     RangeResponse,
@@ -38,7 +38,12 @@ struct Writer {
 
 impl Writer {
     fn new(fixture: &mut Fixture, count: usize, request: &PutRequest) -> Writer {
+        Writer::on("a:1", fixture, count, request)
+    }
+
+    fn on(address: &str, fixture: &mut Fixture, count: usize, request: &PutRequest) -> Writer {
         let mut peer = fixture.connect();
+        fixture.endpoint().addressed(peer.id, address);
         peer.send(fixture, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
         let message = request.encode_to_vec();
         let data = Bytes::from([&grpc::encode_prefix(message.len())[..], &message].concat());
@@ -155,6 +160,46 @@ fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     fixture.turn();
     writers[0].peer.take(&mut fixture);
     assert_eq!(initial_window(&writers[0]), usual);
+}
+
+/// Runs turns until the calls of `writer` have succeeded. Returns the share of the calls of `flood` that have ended by then.
+fn overtake(fixture: &mut Fixture, mut writer: Writer, flood: &mut [Writer]) -> f64 {
+    for _ in 0..20_000 {
+        flood.iter_mut().chain([&mut writer]).for_each(|it| it.send(fixture));
+        if writer.answers().all(|it| it == OK) {
+            let answers = || flood.iter().flat_map(Writer::answers);
+            return answers().filter(|it| it.0.is_some()).count() as f64 / answers().count() as f64;
+        }
+        fixture.turn();
+        fixture.finish_log_write();
+    }
+    panic!("the writes do not succeed");
+}
+
+#[test]
+fn uploads_of_another_user_and_medium_ones_pass_those_of_many_connections() {
+    for (address, count, bytes) in [("b:1", 8, 500_000), ("a:2", 100, 20_000)] {
+        let mut fixture = Fixture::ready();
+        let request = put("large", 500_000);
+        let mut flood = [(); 300].map(|()| Writer::new(&mut fixture, 1, &request));
+        send_to_blocked_disk(&mut fixture, &mut flood);
+        let writer = Writer::on(address, &mut fixture, count, &put("other", bytes));
+        let ended = overtake(&mut fixture, writer, &mut flood);
+        assert!(ended < 0.3, "{ended}");
+    }
+}
+
+#[test]
+fn requests_within_their_first_window_hold_up_no_upload() {
+    let mut fixture = Fixture::ready();
+    let budget = MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 };
+    fixture.server.set_memory_budget(budget);
+    let mut flood = [(); 20].map(|()| Writer::new(&mut fixture, 150, &put("medium", 4_030)));
+    send_to_blocked_disk(&mut fixture, &mut flood);
+    let mut writer = Writer::on("b:1", &mut fixture, 1, &put("other", 100_000));
+    send_to_blocked_disk(&mut fixture, std::slice::from_mut(&mut writer));
+    assert!(writer.sent_bytes > 100_000, "{}", writer.sent_bytes);
+    complete(&mut fixture, &mut [writer]);
 }
 
 /// A write's request timeout starts when the write is proposed. So while the cluster is slow, large writes must wait

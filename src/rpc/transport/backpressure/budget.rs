@@ -55,7 +55,8 @@ pub(crate) enum Stage {
     /// Memory is reserved for the request, and the client has been allowed to send the rest of it since `since_ms`.
     Arriving { since_ms: u64 },
     /// The request has been received completely, and waits in the scheduler. It is not served before the time `not_before_ms`.
-    Complete { caller: Caller, bytes: usize, not_before_ms: u64 },
+    /// One that has arrived within its first window has no reservation, because a flood of them would leave none for uploads.
+    Complete { caller: Caller, bytes: usize, not_before_ms: u64, is_reserved: bool },
 }
 
 pub(crate) struct LargeRequest {
@@ -69,6 +70,14 @@ pub(crate) struct LargeRequest {
 }
 
 impl LargeRequest {
+    /// The bytes that count for its connection.
+    fn bytes(&self) -> usize {
+        match self.stage {
+            Stage::Complete { bytes, .. } => bytes,
+            _ => self.reservation.bytes,
+        }
+    }
+
     /// The reserved bytes, if the client has been sending them for a long time.
     pub fn slow_bytes(&self, now_ms: u64) -> usize {
         match self.stage {
@@ -98,7 +107,7 @@ pub(crate) struct LargeRequests {
     unnoticed_bytes: usize,
     /// Whether the connection is in the server's list of connections with large requests.
     pub is_listed: bool,
-    /// Whether the connection is in the server's round-robin queue of connections whose large requests wait for a
+    /// Whether the connection is in the server's queue of connections whose large requests wait for a
     /// flow-control window.
     pub awaits_window: bool,
     /// Whether the connection's initial HTTP/2 stream window is currently reduced, because many large requests are
@@ -133,13 +142,10 @@ impl LargeRequests {
     pub fn insert(&mut self, stream: StreamId, mut request: LargeRequest) {
         match &request.stage {
             Stage::Queued { .. } => _ = self.queued.insert(stream),
-            Stage::Arriving { .. } => {}
-            Stage::Complete { bytes, .. } => {
-                // A queued request reserves nothing until `admit`, but a complete one already occupies memory.
-                request.reservation.grow(*bytes);
-            }
+            Stage::Complete { bytes, is_reserved: true, .. } => request.reservation.grow(*bytes),
+            Stage::Arriving { .. } | Stage::Complete { .. } => {}
         }
-        self.reserved_bytes += request.reservation.bytes;
+        self.reserved_bytes += request.bytes();
         self.requests.insert(stream, request);
     }
 
@@ -150,7 +156,7 @@ impl LargeRequests {
         }
         let request = self.requests.remove(&stream)?;
         self.queued.remove(&stream);
-        self.reserved_bytes -= request.reservation.bytes;
+        self.reserved_bytes -= request.bytes();
         Some(request)
     }
 

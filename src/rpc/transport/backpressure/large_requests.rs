@@ -6,15 +6,13 @@
 //! ```
 //!
 //! A request reserves its whole size before its client gets the window for it, so half-received requests cannot block
-//! each other. Connections are served round-robin, and each may use only a share of the budget. HTTP/1.1 has no
+//! each other. Users get equal shares of the bytes, and each connection may use only a share of the budget. HTTP/1.1 has no
 //! windows, so its socket is not read instead. A request that fits into its initial window skips the first two stages.
 //! Small requests bypass this module.
 //!
 //! A waiting call ends when its client cancels it, when its deadline passes, when the member applies nothing for the
 //! request timeout, or after [`limits::LARGE_REQUEST_WAIT_MS`]. A call whose client stalls in the middle of a message
 //! fails if other requests are waiting.
-
-use std::collections::VecDeque;
 
 use bytes::Bytes;
 
@@ -24,6 +22,7 @@ use crate::h2::StreamId;
 use crate::node::LARGE_REQUEST_BYTES;
 use crate::rpc::method::Method;
 use crate::rpc::scheduler::Class;
+use crate::rpc::scheduler::fair_queue::{FairQueue, Tier};
 use crate::rpc::scheduler::job::Work;
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::transport::connection::{Call, Caller, ConnId, Connection, Connections, Sender};
@@ -39,8 +38,10 @@ pub(crate) struct LargeRequestQueue {
     budget: Budget,
     /// Connections that have large requests, or whose initial HTTP/2 stream window is still reduced because of them.
     listed: Vec<ConnId>,
-    /// Connections with large requests that wait for memory to be reserved, served round-robin.
-    round_robin: VecDeque<ConnId>,
+    /// Connections with large requests that wait for memory to be reserved.
+    waiting: FairQueue<ConnId>,
+    /// Further such connections, whose requests cannot be admitted although others can. They are tried again in each turn.
+    blocked: Vec<ConnId>,
     /// The bytes that were reserved for slow uploads at the last scan.
     slow_bytes: usize,
     /// Tracks whether the member is making progress: its last seen applied index, and the time in milliseconds at which
@@ -60,6 +61,15 @@ impl LargeRequestQueue {
     fn note_waiting(&mut self, connection: &mut Connection) {
         if self.budget.requests() >= limits::WIDE_WINDOW_REQUESTS_MAX {
             connection.narrow_windows(true);
+        }
+    }
+
+    /// Lists `connection` among the waiting ones if it has a queued request. It must be in neither list.
+    fn list_waiting(&mut self, connection: &mut Connection) {
+        let first = connection.large.first_queued();
+        connection.large.awaits_window = first.is_some();
+        if let Some((_, bytes)) = first {
+            self.waiting.push(connection.client.share(), connection.id, Tier::of_large(bytes));
         }
     }
 
@@ -131,17 +141,22 @@ impl Server {
             // Even a small request may need more window, because padding can use it up.
             return connection.open_window(stream);
         }
-        let (large_requests, now_ms) = (&mut self.core.large_requests, self.core.now_ms);
+        let now_ms = self.core.now_ms;
         connection.large.received(bytes, now_ms);
         // Only the first data of a request queues it.
         if connection.large.get(stream).is_some() {
             return;
         }
+        // The call of a JSON request begins only when its body is complete.
+        if matches!(connection.calls.get(&stream), Some(Call::Open(_))) {
+            self.core.identify(connection, stream);
+        }
+        let large_requests = &mut self.core.large_requests;
         let stage = Stage::Queued { bytes: announced };
         let request = LargeRequest::new(&large_requests.budget, stage, now_ms, client_deadline_ms);
         large_requests.insert(connection, stream, request);
-        if !std::mem::replace(&mut connection.large.awaits_window, true) {
-            large_requests.round_robin.push_back(id);
+        if !connection.large.awaits_window {
+            large_requests.list_waiting(connection);
         }
         // Try at once, so that a request that fits does not wait for the next iteration.
         self.core.admit_queued(&mut self.connections);
@@ -161,8 +176,12 @@ impl Server {
 
     /// Fails the large requests that have timed out. If memory is free, it then lets more clients send the rest of theirs.
     pub(in crate::rpc) fn resume_large_requests(&mut self) {
-        if self.core.large_requests.listed.is_empty() {
+        let large_requests = &mut self.core.large_requests;
+        if large_requests.listed.is_empty() {
             return;
+        }
+        for id in std::mem::take(&mut large_requests.blocked) {
+            self.connections.get(id).into_iter().for_each(|it| large_requests.list_waiting(it));
         }
         if self.core.now_ms >= self.core.large_requests.next_scan_ms {
             self.scan_large_requests();
@@ -184,8 +203,9 @@ impl Server {
         if large_requests.applied.0 != applied || is_idle {
             large_requests.applied = (applied, now_ms);
         }
+        large_requests.waiting.forget_idle();
         let (is_contended, applied_ms) =
-            (!large_requests.round_robin.is_empty(), large_requests.applied.1);
+            (!large_requests.waiting.is_empty(), large_requests.applied.1);
         let is_calm = !is_contended && !scheduler.has_large_writes();
         let mut late = Vec::new();
         large_requests.slow_bytes = 0;
@@ -257,46 +277,40 @@ impl Server {
 
 impl Core {
     /// Reserves memory for waiting large requests, as far as the limits allow, and lets their clients send the rest.
-    /// Connections are served round-robin.
     fn admit_queued(&mut self, connections: &mut Connections) {
         let large_requests = &mut self.large_requests;
-        // Number of consecutive connections that have used up their share.
-        let mut skipped = 0;
-        while skipped < large_requests.round_robin.len()
-            && let Some(id) = large_requests.round_robin.pop_front()
-        {
-            let Some(Connection { large, .. }) = connections.get(id) else { continue };
-            let Some((stream, bytes)) = large.first_queued() else {
-                large.awaits_window = false;
-                continue;
-            };
-            // A request that exceeds a limit by itself is admitted when nothing else is reserved.
-            let fits = |used, max| used == 0 || used + bytes <= max;
-            if !fits(large.reserved_bytes(), limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX) {
-                large_requests.round_robin.push_back(id);
-                skipped += 1;
-                continue;
+        let max = self.node.memory_budget().client_share(limits::LARGE_REQUESTS_BYTES_MAX);
+        while let Some((user, id)) = large_requests.waiting.peek() {
+            let large = connections.get(id).map(|it| &mut it.large);
+            let (mut admitted, mut is_blocked) = (None, false);
+            if let Some(large) = large
+                && let Some((stream, bytes)) = large.first_queued()
+            {
+                let (own, all) = (large.reserved_bytes(), large_requests.budget.reserved_bytes());
+                let (used, slow) =
+                    (all + self.node.large_proposal_bytes(), large_requests.slow_bytes);
+                // A request that exceeds a limit by itself is admitted when nothing else is reserved.
+                if own > 0 && own + bytes > limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX {
+                    is_blocked = true;
+                } else if all > slow && used - slow + bytes > max {
+                    // The connection keeps its place, so that smaller requests cannot starve this one.
+                    return;
+                } else {
+                    let share = (2 * max).saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
+                    is_blocked = all > 0 && used + bytes > max && bytes > share;
+                }
+                if !is_blocked {
+                    large.admit(stream, self.now_ms);
+                    admitted = Some((stream, bytes));
+                }
             }
-            let used = large_requests.budget.reserved_bytes() + self.node.large_proposal_bytes();
-            let max = self.node.memory_budget().client_share(limits::LARGE_REQUESTS_BYTES_MAX);
-            if !fits(used.saturating_sub(large_requests.slow_bytes), max) {
-                // The connection stays first, so that smaller requests cannot starve this one.
-                return large_requests.round_robin.push_front(id);
-            }
-            let share = (2 * max).saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
-            if !fits(used, max) && bytes > share {
-                large_requests.round_robin.push_back(id);
-                skipped += 1;
-                continue;
-            }
-            large.admit(stream, self.now_ms);
-            large.awaits_window = large.first_queued().is_some();
-            if large.awaits_window {
-                large_requests.round_robin.push_back(id);
-            }
-            skipped = 0;
-            if let Some(connection) = connections.touch(id) {
-                connection.allow_upload(stream);
+            large_requests.waiting.pop();
+            large_requests.waiting.charge(user, id, admitted.map_or(0, |(_, bytes)| bytes as u64));
+            if is_blocked {
+                large_requests.blocked.push(id);
+            } else if let Some(connection) = connections.touch(id) {
+                admitted.into_iter().for_each(|(stream, _)| connection.allow_upload(stream));
+                large_requests.list_waiting(connection);
             }
         }
     }
@@ -314,6 +328,8 @@ impl Core {
     ) {
         let Some(connection) = connections.touch(caller.connection) else { return };
         connection.large.progress_ms = self.now_ms;
+        let is_reserved =
+            arrived.as_ref().is_some_and(|it| matches!(it.stage, Stage::Arriving { .. }));
         let (since_ms, was_held) =
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
         let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
@@ -351,7 +367,7 @@ impl Core {
         let is_slice = message.len() <= crate::h2::FRAME_BYTES_MAX;
         let message = if is_slice { Bytes::copy_from_slice(&message) } else { message };
         let not_before_ms = if was_held { self.now_ms + limits::CANCELLATION_GRACE_MS } else { 0 };
-        let stage = Stage::Complete { caller, bytes: message.len(), not_before_ms };
+        let stage = Stage::Complete { caller, bytes: message.len(), not_before_ms, is_reserved };
         let large_requests = &mut self.large_requests;
         let request =
             LargeRequest::new(&large_requests.budget, stage, since_ms, client_deadline_ms);
