@@ -41,7 +41,7 @@ mod secret;
 mod self_signed;
 mod session;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod verify;
 
 pub use address::{Resolver, fits_address};

@@ -39,7 +39,7 @@ impl Session {
     }
 
     /// Passes received ciphertext to rustls, and advances `bytes` past the part that rustls took. Call this until
-    /// `bytes` is empty, and fetch all plaintext with [`read`](Session::read) after each call. After an error, still
+    /// `bytes` is empty, and fetch all but 16 KiB of the plaintext with [`read`](Session::read) after each call. After an error, still
     /// send the bytes from [`Session::take_output`]: they hold the TLS alert that tells the remote side the reason.
     pub fn feed(&mut self, bytes: &mut &[u8]) -> Result<(), Error> {
         let taken = self.connection.read_tls(bytes);

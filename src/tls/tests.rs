@@ -79,14 +79,19 @@ pub(super) fn client_error(outcome: Outcome) -> String {
     outcome.client.expect_err("the client refuses")
 }
 
-#[test]
-fn data_of_any_size_round_trips_in_both_directions() {
+/// The server's and the client's end of a connection.
+pub(crate) fn sessions() -> (Session, Session) {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let server = plain(&files(Some(&own), None));
     let client = plain(&files(None, Some(&authority)));
     let Outcome { server, client } = handshake(&server, &client, "localhost");
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    (server.unwrap(), client.unwrap())
+}
+
+#[test]
+fn data_of_any_size_round_trips_in_both_directions() {
+    let (mut server, mut client) = sessions();
     for size in [0, 1, 300, 16_384, 16_385, 300_000] {
         let said: Vec<u8> = (0..size).map(|n| n as u8).collect();
         for (from, to) in [(true, "server"), (false, "client")] {

@@ -22,6 +22,7 @@ use crate::shell::network::socket::{Sent, Socket};
 use crate::shell::network::tls::{self, ReadOutcome};
 use crate::shell::runtime::{self, notify::Notify};
 use crate::tls::Session;
+use futures_lite::future::yield_now;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
@@ -203,7 +204,7 @@ impl ReadSize {
         (self.bytes, self.reads) = ((2 * self.bytes).min(READ_CHUNK_BYTES), self.reads + 1);
         if !(is_largest && connection.last_read.get().may_repeat(self.reads)) {
             self.reads = 0;
-            futures_lite::future::yield_now().await;
+            yield_now().await;
         }
     }
 }
@@ -247,7 +248,9 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     let mut size = ReadSize::FIRST;
     loop {
         size.limit(&connection);
+        let mut has_data = false;
         let take = |data| {
+            has_data = true;
             if connection.is_open() {
                 clients.received(&connection, data);
             }
@@ -259,6 +262,8 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
             continue;
         };
         match read {
+            // A part of a record says nothing about the cost of a longer read.
+            ReadOutcome::Some { filled: true } if !has_data => yield_now().await,
             ReadOutcome::Some { filled: true } => size.after_full_read(&connection).await,
             ReadOutcome::Some { filled: false } => {}
             ReadOutcome::End => return clients.half_closed(&connection),

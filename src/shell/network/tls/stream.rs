@@ -20,7 +20,8 @@ pub enum ReadOutcome {
     Failed(String),
 }
 
-/// Reads up to `bytes_max` from the socket once, and decrypts the data into the buffer `input`. Calls `take` with each decrypted chunk.
+/// Reads up to `bytes_max` from the socket once, and decrypts the data into the buffer `input`. Calls `take` with each decrypted
+/// chunk, and with at most `bytes_max` in all. The rest of a record stays in `session` for the next call.
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
@@ -28,8 +29,12 @@ pub async fn read(
     input: &RefCell<Input>,
     mut take: impl FnMut(Bytes),
 ) -> ReadOutcome {
-    // First deliver any data that arrived with the end of the handshake.
-    deliver_plaintext(session, input, &mut take);
+    // Data may also have arrived with the end of the handshake.
+    match deliver(session, input, bytes_max, &mut take) {
+        0 if session.borrow().has_ended() => return ReadOutcome::End,
+        0 => {}
+        bytes => return ReadOutcome::Some { filled: bytes == bytes_max },
+    }
     poll_fn(|context| {
         // The buffer is shared by all connections, so everything that is read must be consumed within this poll.
         let mut ciphertext = ciphertext.borrow_mut();
@@ -41,34 +46,86 @@ pub async fn read(
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Err(error) => return Poll::Ready(ReadOutcome::Failed(error.to_string())),
         };
-        let mut rest = ciphertext.get(..read).unwrap_or_default();
-        while !rest.is_empty() {
-            // Drain the plaintext after each step, because rustls buffers only a limited amount. Data that precedes an
-            // error is delivered too.
-            let fed = session.borrow_mut().feed(&mut rest);
-            deliver_plaintext(session, input, &mut take);
-            if let Err(error) = fed {
-                return Poll::Ready(ReadOutcome::Failed(describe(&error)));
+        let received = ciphertext.get(..read).unwrap_or_default();
+        Poll::Ready(match decrypt(session, input, (received, bytes_max), &mut take) {
+            Err(error) => ReadOutcome::Failed(error),
+            Ok(bytes) if bytes < bytes_max && session.borrow().has_ended() => ReadOutcome::End,
+            Ok(bytes) => {
+                ReadOutcome::Some { filled: bytes == bytes_max || read == ciphertext.len() }
             }
-        }
-        let has_ended = session.borrow().has_ended();
-        let filled = read == ciphertext.len();
-        Poll::Ready(if has_ended { ReadOutcome::End } else { ReadOutcome::Some { filled } })
+        })
     })
     .await
 }
 
-fn deliver_plaintext(
+/// Returns the number of delivered bytes. rustls keeps the plaintext of only one record. That is enough if it has none now, and if
+/// `received` has at most `bytes_max`.
+fn decrypt(
     session: &RefCell<Session>,
     input: &RefCell<Input>,
+    (mut received, bytes_max): (&[u8], usize),
     take: &mut impl FnMut(Bytes),
-) {
-    loop {
-        let read = |window: &mut [u8]| Poll::Ready(Ok(session.borrow_mut().read(window)));
-        let data = input.borrow_mut().poll_fill(read);
+) -> Result<usize, String> {
+    let mut delivered = 0;
+    while !received.is_empty() {
+        let fed = session.borrow_mut().feed(&mut received);
+        if let Err(error) = fed {
+            // Data that precedes an error is delivered too.
+            deliver(session, input, usize::MAX, take);
+            return Err(describe(&error));
+        }
+        delivered += deliver(session, input, bytes_max - delivered, take);
+    }
+    Ok(delivered)
+}
+
+/// Passes up to `bytes_max` of plaintext to `take`, and returns how much.
+fn deliver(
+    session: &RefCell<Session>,
+    input: &RefCell<Input>,
+    bytes_max: usize,
+    take: &mut impl FnMut(Bytes),
+) -> usize {
+    let mut delivered = 0;
+    while delivered < bytes_max {
+        let data = input.borrow_mut().poll_fill(|window| {
+            let len = window.len().min(bytes_max - delivered);
+            Poll::Ready(Ok(session.borrow_mut().read(&mut window[..len])))
+        });
         match data {
-            Poll::Ready(Ok(data)) if !data.is_empty() => take(data),
-            _ => return,
+            Poll::Ready(Ok(data)) if !data.is_empty() => {
+                delivered += data.len();
+                take(data);
+            }
+            _ => break,
+        }
+    }
+    delivered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_reads_deliver_long_records_in_parts() {
+        for bytes_max in [1 << 10, 5_000, 16 << 10, 20_000] {
+            let (server, mut client) = crate::tls::tests::sessions();
+            let (server, input) = (RefCell::new(server), RefCell::default());
+            let (mut said, mut wire, mut heard) = (Vec::<u8>::new(), Vec::new(), Vec::new());
+            for size in [16_384, 1, 300, 100_000, 7, 16_385] {
+                let mut part = Vec::from_iter((0..size).map(|n: usize| (n % 251) as u8));
+                said.extend(&part);
+                client.seal(&mut part).unwrap();
+                wire.extend(part);
+            }
+            for chunk in wire.chunks(bytes_max) {
+                let before = heard.len();
+                decrypt(&server, &input, (chunk, bytes_max), &mut |it| heard.extend(it)).unwrap();
+                assert!(heard.len() - before <= bytes_max);
+                while deliver(&server, &input, bytes_max, &mut |it| heard.extend(it)) > 0 {}
+            }
+            assert!(heard == said);
         }
     }
 }
