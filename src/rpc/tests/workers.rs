@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::fixture::{Fixture, Peer, frame};
 use crate::h2::IoVectors;
+use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest, WatchCancelRequest,
@@ -192,6 +193,25 @@ fn io_worker_stops_reading_when_too_much_input_or_too_many_calls_are_pending() {
     assert!(!fixture.endpoint().wants_read(peer.id));
     work(&mut fixture, &mut peer);
     assert!(fixture.endpoint().wants_read(peer.id));
+}
+
+#[test]
+fn io_worker_pauses_a_connection_by_itself_while_the_server_has_too_many_calls() {
+    let (mut fixture, mut greedy) = filled();
+    fixture
+        .server
+        .set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 100 << 20 });
+    let (mut other, request) =
+        (fixture.connect(), PutRequest { key: "k".into(), ..Default::default() });
+    (0..1_000).for_each(|_| _ = greedy.call(&mut fixture, PUT, &request));
+    fixture.turn();
+    let calls = (1..1_000).find(|_| {
+        other.call(&mut fixture, PUT, &request);
+        !fixture.endpoint().wants_read(other.id)
+    });
+    assert_eq!(calls, Some(limits::FEW_CALLS));
+    fixture.turn();
+    assert!(fixture.endpoint().wants_read(other.id));
 }
 
 #[test]

@@ -34,6 +34,10 @@ impl Total {
         (limit.saturating_mul(2).saturating_sub(sum) / parts).max(limit / holders.max(parts))
     }
 
+    pub fn is_beyond_limit(&self) -> bool {
+        self.bytes() > self.0.limit.get()
+    }
+
     pub fn set_limit(&self, bytes: usize) {
         self.0.limit.set(bytes);
     }

@@ -51,6 +51,8 @@ enum WorkerEvent {
     /// Raw input of a connection that does not speak HTTP/2. The worker stops reading the connection until the main
     /// thread sends [`WorkerCommand::Read`].
     Bytes(Bytes),
+    /// The worker has stopped reading an HTTP/2 connection, likewise.
+    Paused,
     Http2,
     Event(Event),
     /// A KV request that the worker has already decoded. This event replaces the first DATA frame of a stream if that
@@ -80,6 +82,8 @@ pub struct WorkerCommands {
     number: u64,
     is_stopping: bool,
     calls_per_read: usize,
+    /// Whether the server has too many open calls. A connection then pauses after each `calls_per_read`.
+    is_crowded: bool,
 }
 
 /// A command from the main thread to an I/O worker thread, for one of the worker's connections. The `bool` of `Headers`

@@ -89,13 +89,15 @@ impl Server {
             WorkerEvent::Connected(_) => {}
             WorkerEvent::Secured(common_name) => self.secured(id, common_name.as_deref()),
             WorkerEvent::Addressed(address) => self.addressed(id, &address),
-            WorkerEvent::Bytes(input) => {
+            WorkerEvent::Bytes(_) | WorkerEvent::Paused => {
                 // The worker has paused the connection itself. `take_commands` resumes it when the server wants more
                 // input.
                 if !std::mem::replace(&mut remote.is_paused, true) {
                     self.core.workers[remote.worker].paused.push(id);
                 }
-                self.receive(id, input, now_ms);
+                if let WorkerEvent::Bytes(input) = report {
+                    self.receive(id, input, now_ms);
+                }
             }
             WorkerEvent::Http2 => connection.protocol = Protocol::RemoteHttp2,
             WorkerEvent::Event(event) => self.event(id, event, now_ms),
@@ -189,6 +191,13 @@ impl Server {
             WorkerCommands { list, copied, ..WorkerCommands::default() },
         );
         let calls_per_read = self.connections.calls_per_read();
-        Some(WorkerCommands { number: relay.number, is_stopping, calls_per_read, ..taken })
+        let is_crowded = self.connections.unary_calls.is_beyond_limit();
+        Some(WorkerCommands {
+            number: relay.number,
+            is_stopping,
+            calls_per_read,
+            is_crowded,
+            ..taken
+        })
     }
 }

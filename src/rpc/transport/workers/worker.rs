@@ -30,6 +30,7 @@ pub struct IoWorker {
     number: u64,
     is_stopping: bool,
     calls_per_read: usize,
+    is_crowded: bool,
     flushed: u64,
     next_scan_ms: u64,
 }
@@ -63,6 +64,8 @@ struct WorkerConnection {
     counted_total: usize,
     counted: FxHashMap<StreamId, usize>,
     is_paused: bool,
+    /// The calls that have begun while the server was crowded, since the last pause for that reason.
+    new_calls: usize,
     is_dirty: bool,
     is_closing: bool,
     spoke_tls: bool,
@@ -89,6 +92,7 @@ impl IoWorker {
             number: 0,
             is_stopping: false,
             calls_per_read: limits::FEW_CALLS,
+            is_crowded: false,
             flushed: 0,
             next_scan_ms: 0,
         }
@@ -96,7 +100,7 @@ impl IoWorker {
 
     pub fn receive_commands(&mut self, commands: WorkerCommands) {
         (self.number, self.is_stopping) = (commands.number, commands.is_stopping);
-        self.calls_per_read = commands.calls_per_read;
+        (self.calls_per_read, self.is_crowded) = (commands.calls_per_read, commands.is_crowded);
         // `push` may drop cancelled jobs. Report them as done, or the server would count this worker as busy forever.
         let all = self.read_jobs.len() + commands.read_jobs.len();
         commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
@@ -312,6 +316,7 @@ impl Endpoint for IoWorker {
             counted_total: 0,
             counted: FxHashMap::default(),
             is_paused: false,
+            new_calls: 0,
             is_dirty: false,
             is_closing: false,
             spoke_tls: false,
@@ -363,7 +368,14 @@ impl Endpoint for IoWorker {
         self.outbox.events.received_bytes += input.len();
         connection.is_closing |= h2.receive(input, now_ms).is_err();
         while let Some(event) = h2.poll_event() {
+            connection.new_calls +=
+                usize::from(self.is_crowded && matches!(event, Event::Headers { .. }));
             self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
+        }
+        // The server's own pause would come several reads too late.
+        if connection.new_calls >= self.calls_per_read {
+            (connection.new_calls, connection.is_paused) = (0, true);
+            self.outbox.push(id, WorkerEvent::Paused);
         }
         connection.touch(id, &mut self.dirty);
     }
