@@ -38,7 +38,7 @@ pub struct Flows {
     memory: Share,
     /// The messages of the large writes.
     large_messages: Share,
-    /// The calls that the connection may still make beyond [`limits::FEW_CALLS`], as one that recovers from a stall.
+    /// The calls that the connection may still make with many open ones, as one that recovers from a stall.
     pub credit: u16,
 }
 
@@ -57,7 +57,7 @@ impl Flows {
     pub fn note_call(&mut self, open: usize) {
         if open <= limits::FEW_CALLS / 4 {
             self.credit = (self.credit + 1).min(limits::CREDIT_CALLS_MAX);
-        } else if open > limits::FEW_CALLS {
+        } else if open > limits::FEW_CALLS / 2 {
             self.credit = self.credit.saturating_sub(1);
         }
     }

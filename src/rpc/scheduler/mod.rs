@@ -111,12 +111,17 @@ impl Scheduler {
         if class.is_write() { &mut self.writes } else { &mut self.reads }
     }
 
-    /// With many calls and credit, a connection is modest unless that tier is the more crowded one.
+    /// With many calls and credit, a connection is modest unless that tier is the more crowded one. Without credit, it needs
+    /// very few, because backpressure leaves a flood of many connections with few calls on each.
     fn is_modest(&mut self, connection: &Connection, user: User, class: Class) -> bool {
         let queue = self.queue(class);
-        connection.has_few_calls()
-            || (connection.flows.credit > 0
-                && queue.waiting(user, Tier::Modest) <= queue.waiting(user, Tier::Busy))
+        match connection.flows.credit {
+            0 => connection.unary_calls() <= limits::FEW_CALLS / 2,
+            _ => {
+                connection.has_few_calls()
+                    || queue.waiting(user, Tier::Modest) <= queue.waiting(user, Tier::Busy)
+            }
+        }
     }
 
     /// Lists a flow that has jobs. With an `obstacle`, it is blocked.

@@ -219,6 +219,21 @@ fn connection_with_few_calls_keeps_its_rate_while_hundreds_share_a_trickle() {
 }
 
 #[test]
+fn connection_recovers_from_a_stall_beside_hundreds_that_always_have_thirty_calls() {
+    let mut flood = with_stalled_checkpoint(Node::is_choked);
+    (0..200).for_each(|_| _ = flood.time(1, PUT, &put("a", vec![])));
+    for n in 2..202 {
+        flood.peers.push(flood.fixture.connect());
+        (0..30).for_each(|_| flood.call(n, PUT, &put("flood", vec![])));
+        flood.turn();
+    }
+    (0..100).for_each(|_| flood.call(1, PUT, &put("a", vec![])));
+    let turns =
+        flood.expect_turns_until(|it| it.open.iter().all(|(connection, _)| *connection != 1));
+    assert!(turns < 400 && !flood.open.is_empty(), "{turns}");
+}
+
+#[test]
 fn lists_and_busy_connections_pass_thousands_of_connections_with_one_call_each() {
     const QUIET: usize = 2_500;
     let mut flood = Flood::new(QUIET + 2);

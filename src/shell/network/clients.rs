@@ -158,13 +158,8 @@ impl Clients {
         connection.read_bytes_max.set(bytes_max);
         let bytes_per_call = per_call.unwrap_or(bytes);
         let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
-        connection.last_read.set(LastRead {
-            at_us,
-            took_us,
-            bytes,
-            bytes_per_call,
-            ..connection.last_read.get()
-        });
+        let read = LastRead { at_us, took_us, bytes, bytes_per_call, ..connection.last_read.get() };
+        connection.last_read.set(read.with_credit());
         self.wake.notify();
     }
 

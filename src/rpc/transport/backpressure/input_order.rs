@@ -4,6 +4,8 @@ use std::hash::Hash;
 
 use rustc_hash::FxHashMap;
 
+use crate::rpc::limits;
+
 /// A socket that has waited gets about this much time for its next read. That is enough for a hundred small calls.
 const READ_US: u64 = 250;
 /// A call of up to this many bytes takes a few microseconds to decode.
@@ -19,9 +21,21 @@ pub(crate) struct LastRead {
     pub took_us: u64,
     pub bytes: usize,
     pub bytes_per_call: usize,
+    /// The calls of its short reads, less those of its long ones since.
+    pub credit: usize,
 }
 
 impl LastRead {
+    /// Adds this read to the credit of the earlier ones.
+    pub fn with_credit(self) -> LastRead {
+        let calls = self.bytes.div_ceil(self.bytes_per_call.max(1));
+        let credit = match calls <= limits::FEW_CALLS / 4 {
+            true => (self.credit + calls).min(limits::CREDIT_CALLS_MAX.into()),
+            false => self.credit.saturating_sub(calls),
+        };
+        LastRead { credit, ..self }
+    }
+
     /// The number of such bytes that take [`READ_US`].
     pub fn fair_bytes(self) -> usize {
         (self.bytes as u64 * READ_US).checked_div(self.took_us).unwrap_or(0) as usize
@@ -36,16 +50,16 @@ impl LastRead {
 /// Clients take turns. The sockets of each are ordered by the time at which their last read would have ended, had all of them
 /// shared the processor. So cheap input passes expensive input, but no socket waits longer than one pass over all of them.
 ///
-/// The sockets with small calls and the others have one such order each, and alternate. Otherwise 200 small calls a second would
-/// be more than an equal share among thousands of sockets.
+/// The sockets with small calls and the others have one such order each, and alternate. So do those with and without credit.
+/// Otherwise 200 small calls a second would be more than an equal share among thousands of sockets.
 pub(crate) fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<Item = T> {
     let count = sockets.len() as u64;
     let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
     let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
     sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
-    let is_large = |last: &LastRead| last.bytes_per_call > SMALL_CALL_BYTES;
-    take_turns(&mut sockets, |last| (last.client, is_large(last)));
-    take_turns(&mut sockets, is_large);
+    let kind = |last: &LastRead| (last.bytes_per_call > SMALL_CALL_BYTES, last.credit > 0);
+    take_turns(&mut sockets, |last| (last.client, kind(last)));
+    take_turns(&mut sockets, kind);
     sockets.into_iter().map(|(.., socket)| socket)
 }
 
@@ -113,6 +127,20 @@ mod tests {
             };
             let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
             assert!(order.take(2).any(|at| at == 999));
+        }
+    }
+
+    #[test]
+    fn socket_that_is_behind_for_a_while_passes_those_that_always_are() {
+        let after = |at: u64, calls: &[usize]| {
+            let first = LastRead { at_us: at, bytes_per_call: 50, ..LastRead::default() };
+            calls.iter().fold(first, |last, it| LastRead { bytes: 50 * it, ..last }.with_credit())
+        };
+        for (long_reads, passes) in [(20, true), (40, false)] {
+            let modest = after(999, &[vec![1; 1_000], vec![32; long_reads]].concat());
+            let flood = (0..999).map(|at| (after(at, &[1, 1, 32]), at));
+            let order = in_reading_order(flood.chain([(modest, 999)]).collect());
+            assert_eq!(order.take(2).any(|at| at == 999), passes);
         }
     }
 
