@@ -77,6 +77,8 @@ pub struct Connection {
     pub(super) output: Output,
     /// Total bytes of DATA queued on all streams.
     pub(super) queued_bytes: usize,
+    /// The sum of [`Stream::pinned_bytes`](super::stream::Stream::pinned_bytes).
+    pub(super) pinned_bytes: usize,
     pub(super) send_window: SendWindow,
     pub(super) receive_window: ReceiveWindow,
     pub(super) peer: PeerSettings,
@@ -115,6 +117,7 @@ impl Connection {
             events: VecDeque::new(),
             output,
             queued_bytes: 0,
+            pinned_bytes: 0,
             // SETTINGS cannot change a connection window. It starts at the RFC's default and can only be enlarged.
             send_window: SendWindow::new(WINDOW_BYTES_DEFAULT),
             receive_window: ReceiveWindow::new(
@@ -291,7 +294,7 @@ impl Connection {
         self.linger_until_ms = self.now_ms.saturating_add(self.limits.linger_timeout_ms);
         // Without streams, later sends do nothing, so no response follows the GOAWAY.
         self.streams.clear();
-        self.queued_bytes = 0;
+        (self.queued_bytes, self.pinned_bytes) = (0, 0);
         self.partial = Vec::new();
         self.open_block = None;
     }

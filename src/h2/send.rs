@@ -269,6 +269,11 @@ impl Connection {
         self.queued_bytes + self.output.len()
     }
 
+    /// The sent bytes that stay in memory, because they share a buffer with unsent ones.
+    pub(crate) fn pinned_bytes(&self) -> usize {
+        self.pinned_bytes
+    }
+
     /// Whether `take_output` would produce any bytes now.
     pub fn wants_output(&self) -> bool {
         let has_data = self.streams.has_ready() && self.send_window.available() > 0;
@@ -337,7 +342,7 @@ impl Connection {
         let window = stream.send_window.available();
         if window == 0 {
             // A SETTINGS frame closed the window after the stream became ready.
-            stream.unpin();
+            self.pinned_bytes -= stream.unpin();
             self.streams.pop_ready();
             return true;
         }
@@ -358,20 +363,24 @@ impl Connection {
         let flags = if end_stream { flags::END_STREAM } else { 0 };
         FrameHeader { length: len, kind: Kind::Data, flags, stream: id }.write(out.buffer());
         let is_same_chunk = stream.queue.front().is_some_and(|it| len < it.len());
-        stream.pinned_bytes = len + if is_same_chunk { stream.pinned_bytes } else { 0 };
+        let pinned = if is_same_chunk { stream.pinned_bytes + len } else { len };
+        let pinned = if is_drained { 0 } else { pinned };
+        self.pinned_bytes += pinned;
+        self.pinned_bytes -= std::mem::replace(&mut stream.pinned_bytes, pinned);
         move_out(&mut stream.queue, len, out);
         self.pings.on_response_sent();
         if !is_drained {
-            if is_blocked {
-                stream.unpin();
-                self.streams.pop_ready();
-            } else {
-                self.streams.rotate_ready();
+            if is_blocked || self.send_window.available() == 0 {
+                self.pinned_bytes -= stream.unpin();
+            }
+            match is_blocked {
+                true => self.streams.pop_ready(),
+                false => self.streams.rotate_ready(),
             }
             return true;
         }
         // Free the queue's allocation, because a watch stream may now stay idle for a long time.
-        (stream.queue, stream.pinned_bytes) = (VecDeque::new(), 0);
+        stream.queue = VecDeque::new();
         let ending = std::mem::replace(&mut stream.ending, Ending::Open);
         let signal = match ending {
             Ending::Open => None,
@@ -407,6 +416,7 @@ impl Connection {
     pub(super) fn drop_stream(&mut self, id: StreamId) -> Option<Stream> {
         let stream = self.streams.remove(id)?;
         self.queued_bytes -= stream.queued_bytes;
+        self.pinned_bytes -= stream.pinned_bytes;
         // Otherwise every stream that closes while held would shrink the connection window for good.
         if stream.held_bytes > 0 && !matches!(self.phase, Phase::Dead(_)) {
             self.replenish_connection_window(stream.held_bytes);

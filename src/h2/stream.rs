@@ -172,12 +172,12 @@ impl Stream {
         }
     }
 
-    /// Copies the rest of a chunk that is sent in large part. Limits count only unsent bytes, so the last bytes of many responses
-    /// would otherwise keep gigabytes.
-    pub fn unpin(&mut self) {
-        if let Some(rest) = self.queue.front_mut().filter(|it| it.len() <= 2 * self.pinned_bytes) {
-            (*rest, self.pinned_bytes) = (Bytes::copy_from_slice(rest), 0);
-        }
+    /// Copies the rest of a chunk that is sent in large part, because it may wait for long. Returns the freed bytes.
+    pub fn unpin(&mut self) -> usize {
+        let rest = self.queue.front_mut().filter(|it| it.len() <= 2 * self.pinned_bytes);
+        let Some(rest) = rest else { return 0 };
+        *rest = Bytes::copy_from_slice(rest);
+        std::mem::take(&mut self.pinned_bytes)
     }
 
     /// Whether the application has ended the response, so that no more data may be queued.

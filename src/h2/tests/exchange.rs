@@ -362,9 +362,9 @@ fn data_frames_are_sent_round_robin_across_streams() {
 
 #[test]
 fn short_rest_of_a_blocked_response_does_not_keep_all_of_it() {
-    for (len, is_freed) in [(70_000, true), (1_000_000, false)] {
+    for (len, is_freed, open) in [(70_000, true, 0), (70_000, true, 1), (1_000_000, false, 0)] {
         let mut connection = started(Limits::default(), &[]);
-        let input = [window_update(0, 1 << 20), request(1, ES)];
+        let input = [request(1, ES), window_update(open, 1 << 20)];
         connection.receive(Bytes::from(input.concat()), 0).unwrap();
         let data = Bytes::from_iter((0..len).map(|n: usize| (n % 251) as u8));
         connection.send_data(StreamId(1), data.clone(), true);
@@ -373,8 +373,10 @@ fn short_rest_of_a_blocked_response_does_not_keep_all_of_it() {
         };
         let first = payload(&mut connection);
         assert_eq!(data.is_unique(), is_freed);
-        connection.receive(Bytes::from(window_update(1, 1 << 20)), 0).unwrap();
+        assert_eq!(connection.pinned_bytes(), if is_freed { 0 } else { first.len() });
+        connection.receive(Bytes::from(window_update(1 - open, 1 << 20)), 0).unwrap();
         assert!([first, payload(&mut connection)].concat() == data);
+        assert_eq!(connection.pinned_bytes(), 0);
     }
 }
 

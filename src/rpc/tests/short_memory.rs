@@ -101,6 +101,28 @@ fn calls_behind_unread_responses_have_a_limit_with_any_budget() {
 }
 
 #[test]
+fn response_counts_whole_until_all_of_it_is_sent() {
+    for has_worker in [false, true] {
+        let mut flood = Flood::with_worker(1, has_worker);
+        flood.fill(1, 900_000);
+        let Flood { fixture, peers, .. } = &mut flood;
+        let (id, stream) = (peers[0].id, peers[0].call(fixture, RANGE, &get("key/0")));
+        peers[0].grant(fixture, stream, 1 << 20);
+        let mut counted_after = |bytes: usize| {
+            fixture.settle();
+            fixture.endpoint().take_output(id, bytes, &mut Default::default());
+            fixture.settle();
+            let connections = &mut fixture.server.connections;
+            let connection = connections.get(connections.ids()[0]).unwrap();
+            connection.count_output();
+            connection.output.bytes()
+        };
+        let counted = [0, 880_000, usize::MAX].map(&mut counted_after);
+        assert!(counted[1] > 890_000 && counted[2] < 10_000, "{has_worker} {counted:?}");
+    }
+}
+
+#[test]
 fn leases_of_a_greedy_connection_are_refused_first() {
     let mut flood = with_heap(60);
     let grant = LeaseGrantRequest { id: 0, ttl: 600 };

@@ -57,7 +57,9 @@ impl Connection {
         // An I/O worker reports sent bytes only in steps, so even an idle connection seems to have some.
         let unreported = if self.remote.is_some() { limits::UNREPORTED_BYTES_MAX } else { 0 };
         let queued = self.queued_total().saturating_sub(unreported);
-        self.output.set(queued);
+        let at_worker = self.remote.as_ref().map_or(0, |it| it.pinned_bytes);
+        let pinned = self.own_h2().map_or(at_worker, |it| it.pinned_bytes());
+        self.output.set(queued + pinned);
         queued
     }
 

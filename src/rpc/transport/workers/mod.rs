@@ -65,6 +65,8 @@ enum WorkerEvent {
     },
     /// This many bytes have left the connection's output queue.
     Sent(usize),
+    /// The connection keeps this many sent bytes now.
+    Pinned(usize),
     /// This many bytes have left one stream's output queue.
     StreamSent(StreamId, usize),
     InputEnded,

@@ -19,6 +19,8 @@ pub struct Remote {
     /// Output bytes of this connection that were handed to the I/O worker thread, and that it has not yet reported as
     /// sent.
     pub(in crate::rpc) queued_total: usize,
+    /// The sent bytes that the worker still keeps, at its last report.
+    pub(in crate::rpc) pinned_bytes: usize,
     queued: FxHashMap<StreamId, usize>,
     /// Whether the I/O worker thread has paused reading from this connection, until the main thread tells it to resume.
     pub(super) is_paused: bool,
@@ -31,6 +33,7 @@ impl Remote {
             id,
             commands,
             queued_total: 0,
+            pinned_bytes: 0,
             queued: FxHashMap::default(),
             is_paused: false,
         }

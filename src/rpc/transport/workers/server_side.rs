@@ -105,6 +105,7 @@ impl Server {
                 self.decoded_request(id, stream, data, decoded, end_stream);
             }
             WorkerEvent::Sent(bytes) => remote.queued_total -= bytes,
+            WorkerEvent::Pinned(bytes) => remote.pinned_bytes = bytes,
             WorkerEvent::StreamSent(stream, bytes) => remote.stream_sent(stream, bytes),
             WorkerEvent::InputEnded => self.end_input(id),
             WorkerEvent::Closed => {

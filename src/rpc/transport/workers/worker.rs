@@ -66,6 +66,7 @@ struct WorkerConnection {
     is_paused: bool,
     /// The calls that have begun while the server was crowded, since the last pause for that reason.
     new_calls: usize,
+    pinned_bytes: usize,
     is_dirty: bool,
     is_closing: bool,
     spoke_tls: bool,
@@ -249,6 +250,10 @@ impl WorkerConnection {
                     *counted -= gone;
                     *counted > 0
                 });
+                let pinned = h2.pinned_bytes();
+                if std::mem::replace(&mut self.pinned_bytes, pinned) != pinned {
+                    outbox.push(id, WorkerEvent::Pinned(pinned));
+                }
                 h2.queued_total()
             }
         };
@@ -317,6 +322,7 @@ impl Endpoint for IoWorker {
             counted: FxHashMap::default(),
             is_paused: false,
             new_calls: 0,
+            pinned_bytes: 0,
             is_dirty: false,
             is_closing: false,
             spoke_tls: false,
