@@ -14,6 +14,7 @@ use super::{Fields, Request, Response, header_block};
 use crate::gateway::{self, Parts, Requests, Route};
 use crate::grpc::{self, Code, Counted};
 use crate::h2::{ErrorCode, StreamId};
+use crate::node::LARGE_REQUEST_BYTES;
 use crate::proto::schema;
 use crate::rpc::encode::Message;
 use crate::rpc::error::{self, RpcError};
@@ -201,6 +202,13 @@ impl Server {
             // JSON has no length prefix, so the reservation is based on `Content-Length`.
             let (bytes, deadline_ms) =
                 (call.body_bytes.unwrap_or(limits::UPLOAD_UNKNOWN_BYTES), call.deadline_ms);
+            if bytes > LARGE_REQUEST_BYTES && connection.large.get(stream).is_none() {
+                // The upload counts for its user, although the call begins only when it is complete.
+                let credentials = dispatch::CallFields::of_gateway(&call.request).credentials();
+                connection.credentials.insert(stream, credentials);
+                self.core.identify(connection, stream);
+                connection.credentials.remove(&stream);
+            }
             self.await_request(id, stream, data.len(), bytes.min(bytes_max), deadline_ms);
         }
     }

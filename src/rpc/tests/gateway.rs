@@ -200,3 +200,14 @@ fn websocket_with_invalid_timeout_gets_an_error_and_is_closed() {
         assert!(fixture.server.should_close(id), "{path}");
     }
 }
+
+#[test]
+fn json_upload_counts_for_its_user_before_it_is_complete() {
+    let mut fixture = Fixture::ready();
+    let token = fixture.secure();
+    let head = format!(
+        "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nAuthorization: {token}\r\nContent-Length: 9000\r\n\r\n{{"
+    );
+    let (id, _) = http1(&mut fixture, &[&head]);
+    assert_eq!(&*fixture.server.connections.get(id).unwrap().client.user, "root");
+}

@@ -641,7 +641,7 @@ impl<'h> CallFields<'h> {
     }
 
     /// The credentials in these headers.
-    fn credentials(&self) -> Credentials {
+    pub(in crate::rpc) fn credentials(&self) -> Credentials {
         Credentials::new(self.token, self.authorization, self.gateway.is_some())
     }
 

@@ -147,7 +147,7 @@ impl Server {
         if connection.large.get(stream).is_some() {
             return;
         }
-        // The call of a JSON request begins only when its body is complete.
+        // The gateway has identified the client of a JSON request.
         if matches!(connection.calls.get(&stream), Some(Call::Open(_))) {
             self.core.identify(connection, stream);
         }
