@@ -73,6 +73,8 @@ pub const INPUT_COST_MAX: u64 = 3 * TURN_COST;
 pub const TOKEN_COST_MAX: u64 = 1_000_000;
 /// The scheduler serves one flow up to this cost before it turns to the next. It equals 250 times [`CALL_COST`].
 pub const QUANTUM_COST: u64 = 500_000;
+/// The quanta of all keep-alive streams of a user together, unless one renewal of each costs more.
+pub const RENEWALS_ROUND_COST: u64 = 8 * TURN_COST;
 /// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is
 /// written, one is applied, and one is collected.
 pub const WRITE_WINDOW_COST: u64 = 9_000_000;

@@ -71,6 +71,17 @@ impl Scheduler {
         self.reads.push(*user, FlowId::Streams((connection.id, tier)), tier);
     }
 
+    /// A renewal may wait for a quantum of each other connection, so theirs shrink with their number.
+    fn quantum(&self, id: StreamsId) -> u64 {
+        match self.streams.flows.get(&id) {
+            Some((user, _)) if id.1 == Tier::Renewals => {
+                let flows = self.reads.waiting(*user, id.1) as u64 + 1;
+                (limits::RENEWALS_ROUND_COST / flows).clamp(1, limits::QUANTUM_COST)
+            }
+            _ => limits::QUANTUM_COST,
+        }
+    }
+
     pub(super) fn offer_streams(&mut self) {
         for (id, (user, _)) in &self.streams.flows {
             self.reads.push(*user, FlowId::Streams(*id), id.1);
@@ -87,9 +98,10 @@ impl Core {
     ) -> (u64, bool) {
         // `waiting` counts consecutive streams that could not advance.
         let (mut cost, mut waiting) = (0, 0);
+        let quantum = self.scheduler.quantum(id);
         while let Some((_, keys)) = self.scheduler.streams.flows.get_mut(&id) {
             let Some(&key) = keys.front().filter(|_| waiting < keys.len()) else { break };
-            if cost >= limits::QUANTUM_COST {
+            if cost >= quantum {
                 return (cost, true);
             }
             keys.rotate_left(1);

@@ -409,3 +409,16 @@ fn stream_of_requests_never_has_a_large_window() {
         }
     }
 }
+
+#[test]
+fn renewal_waits_only_briefly_behind_a_thousand_new_greedy_connections() {
+    let mut flood = Flood::new(1_001);
+    let streams = Vec::from_iter((0..=1_000).map(|at| flood.stream(at, KEEP_ALIVE)));
+    let request = LeaseKeepAliveRequest { id: 7 };
+    streams[1..].iter().for_each(|it| flood.repeat(*it, &request, 300));
+    flood.repeat(streams[0], &request, 1);
+    let is_answered =
+        |it: &Flood| it.peers[0].answers.get(&streams[0].1).is_some_and(|it| !it.data.is_empty());
+    let turns = flood.expect_turns_until(is_answered);
+    assert!(turns < 40, "{turns}");
+}
