@@ -90,6 +90,7 @@ use services::{auth, inspect, kv, lease, lock_election, maintenance, watch};
 use streaming::read_job::ReadJobQueue;
 use traffic::slow_calls::SlowCalls;
 use traffic::statistics::Statistics;
+use transport::backpressure::held_input::HeldInput;
 use transport::backpressure::large_requests::LargeRequestQueue;
 use transport::connection::Connections;
 use transport::workers::Relay;
@@ -152,6 +153,7 @@ struct Core {
     statistics: Option<Box<Statistics>>,
     scheduler: Scheduler,
     large_requests: LargeRequestQueue,
+    held_input: HeldInput,
     workers: Vec<Relay>,
     read_jobs: ReadJobQueue,
     stopping: bool,
@@ -204,6 +206,7 @@ impl Server {
                 statistics: None,
                 scheduler: Scheduler::default(),
                 large_requests: LargeRequestQueue::default(),
+                held_input: HeldInput::default(),
                 workers: Vec::new(),
                 read_jobs: ReadJobQueue::default(),
                 stopping: false,
@@ -329,8 +332,9 @@ impl Server {
 
     /// Runs one event-loop iteration. `Err` means that the store is corrupt, and the member must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<(), Corruption> {
+        self.core.now_ms = now_ms;
+        self.parse_held_input();
         let core = &mut self.core;
-        core.now_ms = now_ms;
         core.turn_ms.store(now_ms, Relaxed);
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
@@ -455,6 +459,7 @@ impl Server {
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
         if core.needs_turn
+            || !core.held_input.is_empty()
             || core.watch.is_behind
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()

@@ -267,7 +267,10 @@ impl Server {
         {
             let is_large = call.requests.buffered_bytes() > bytes_max;
             match call.requests.next_message() {
-                Ok(Some(message)) => self.data(id, stream, framed(&message)),
+                Ok(Some(message)) => {
+                    self.core.scheduler.received += limits::CALL_COST / 2;
+                    self.data(id, stream, framed(&message));
+                }
                 Ok(None) if is_large => return self.fail(id, stream, error::TOO_MANY_REQUESTS),
                 Ok(None) => return,
                 Err(_) => return self.end_gateway_stream(id, stream),

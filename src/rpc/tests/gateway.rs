@@ -202,6 +202,30 @@ fn websocket_with_invalid_timeout_gets_an_error_and_is_closed() {
 }
 
 #[test]
+fn buffered_messages_of_many_websockets_are_parsed_over_several_turns() {
+    const MESSAGES: usize = 7_000;
+    let mut fixture = Fixture::ready();
+    let head = "GET /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\n\
+                Connection: Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+    let frames = b"\x81\x89\0\0\0\0{\"ID\":77}".repeat(MESSAGES);
+    let mut sockets = [(); 12].map(|()| (http1(&mut fixture, &[head]).0, Vec::new()));
+    for (id, _) in &sockets {
+        fixture.server.receive(*id, frames.clone().into(), fixture.now_ms);
+    }
+    for _ in 0..400 {
+        fixture.turn();
+        for (id, output) in &mut sockets {
+            fixture.server.take_output(*id, usize::MAX, output);
+        }
+        let received = fixture.server.core.scheduler.received;
+        assert!(received < 3 * crate::rpc::limits::TURN_COST, "{received}");
+    }
+    for (_, output) in sockets {
+        assert_eq!(String::from_utf8_lossy(&output).matches("result").count(), MESSAGES);
+    }
+}
+
+#[test]
 fn json_upload_counts_for_its_user_before_it_is_complete() {
     let mut fixture = Fixture::ready();
     let token = fixture.secure();

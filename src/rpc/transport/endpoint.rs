@@ -155,8 +155,7 @@ impl Server {
             && http1.has_more()
         {
             // Process pipelined requests that waited behind the one that was just answered.
-            let now_ms = self.core.now_ms;
-            self.drain_http1(id, now_ms);
+            self.resume_http1(id);
         }
     }
 

@@ -5,6 +5,7 @@
 
 pub mod budget;
 mod eviction;
+pub mod held_input;
 pub mod input_order;
 pub mod large_requests;
 pub mod lasting;
