@@ -57,7 +57,8 @@ pub(crate) fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<
     let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
     let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
     sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
-    let kind = |last: &LastRead| (last.bytes_per_call > SMALL_CALL_BYTES, last.credit > 0);
+    let kind =
+        |last: &LastRead| (last.bytes_per_call > SMALL_CALL_BYTES, last.credit > limits::FEW_CALLS);
     take_turns(&mut sockets, |last| (last.client, kind(last)));
     take_turns(&mut sockets, kind);
     sockets.into_iter().map(|(.., socket)| socket)
@@ -138,7 +139,7 @@ mod tests {
         };
         for (long_reads, passes) in [(20, true), (40, false)] {
             let modest = after(999, &[vec![1; 1_000], vec![32; long_reads]].concat());
-            let flood = (0..999).map(|at| (after(at, &[1, 1, 32]), at));
+            let flood = (0..999).map(|at| (after(at, &[1, 1, 32 * (at as usize % 2)]), at));
             let order = in_reading_order(flood.chain([(modest, 999)]).collect());
             assert_eq!(order.take(2).any(|at| at == 999), passes);
         }
