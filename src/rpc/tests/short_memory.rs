@@ -166,7 +166,7 @@ fn connections_of_a_greedy_host_are_refused_first() {
 fn connections_with_the_most_unread_responses_are_closed_before_memory_runs_out() {
     for has_worker in [false, true] {
         let mut flood = Flood::with_worker(31, has_worker);
-        flood.fill(1, 900_000);
+        flood.fill(1, 850_000);
         set_heap(&mut flood, 0);
         for peer in &mut flood.peers[1..] {
             peer.call(&mut flood.fixture, RANGE, &get("key/0"));
