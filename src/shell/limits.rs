@@ -24,7 +24,7 @@ pub(super) const ACCEPTS_PER_TURN: u64 = 32;
 
 /// Size of a client connection's first read, and the usual size of one after a pause. It holds about 80 small calls.
 pub const READ_AFTER_PAUSE_BYTES: usize = 4 << 10;
-/// The endpoint can limit a read to this size, but no further.
+/// No read is limited to less than this.
 pub(super) const READ_MIN_BYTES: usize = 1 << 10;
 
 /// Minimum free space that the socket read buffer must have before a read. With less space, a fresh buffer is used,

@@ -276,7 +276,8 @@ impl Clients {
         self.is_contended.set(!ready.is_empty());
         self.round.set(self.round.get() + u64::from(!ready.is_empty()));
         // The readers run in the order in which they are woken.
-        for connection in in_reading_order(ready) {
+        for (last_read, connection) in in_reading_order(ready) {
+            connection.last_read.set(last_read);
             connection.round.set(self.round.get());
             connection.resume();
         }

@@ -187,8 +187,8 @@ impl ReadSize {
     const FIRST: ReadSize = ReadSize { bytes: READ_AFTER_PAUSE_BYTES, reads: 0 };
 
     fn after_pause(connection: &Connection) -> ReadSize {
-        let bytes = connection.last_read.get().fair_bytes();
-        ReadSize { bytes: bytes.clamp(READ_AFTER_PAUSE_BYTES, READ_CHUNK_BYTES), reads: 0 }
+        let bytes = connection.last_read.get().next_bytes(READ_AFTER_PAUSE_BYTES);
+        ReadSize { bytes: bytes.clamp(READ_MIN_BYTES, READ_CHUNK_BYTES), reads: 0 }
     }
 
     fn limit(&mut self, connection: &Connection) {

@@ -8,6 +8,10 @@ use crate::rpc::limits;
 
 /// A socket that has waited gets about this much time for its next read. That is enough for a hundred small calls.
 const READ_US: u64 = 250;
+/// With more waiting sockets of one kind, their reads are shorter, so that one pass over all of them still takes about 100 ms.
+const FULL_READS_MAX: usize = 400;
+/// The cost of a short read, such as a handshake, says little about the bytes that follow it.
+const READ_GROWTH_MAX: usize = 4;
 /// A call of up to this many bytes takes a few microseconds to decode.
 const SMALL_CALL_BYTES: usize = 512;
 
@@ -23,6 +27,8 @@ pub(crate) struct LastRead {
     pub bytes_per_call: usize,
     /// The calls of its short reads, less those of its long ones since.
     pub credit: usize,
+    /// The sockets of its kind that were waiting when it was last resumed.
+    pub waiting: usize,
 }
 
 impl LastRead {
@@ -36,9 +42,16 @@ impl LastRead {
         LastRead { credit, ..self }
     }
 
-    /// The number of such bytes that take [`READ_US`].
-    pub fn fair_bytes(self) -> usize {
-        (self.bytes as u64 * READ_US).checked_div(self.took_us).unwrap_or(0) as usize
+    fn kind(&self) -> usize {
+        2 * usize::from(self.bytes_per_call > SMALL_CALL_BYTES)
+            + usize::from(self.credit > limits::FEW_CALLS)
+    }
+
+    /// The size of the read after a pause. `usual_bytes` of any input take about [`READ_US`].
+    pub fn next_bytes(self, usual_bytes: usize) -> usize {
+        let fair = (self.bytes as u64 * READ_US).checked_div(self.took_us).unwrap_or(0) as usize;
+        let parts = self.waiting.div_ceil(FULL_READS_MAX).max(1);
+        (fair / parts).min(READ_GROWTH_MAX * self.bytes).max(usual_bytes / parts)
     }
 
     /// Whether another such read fits into [`READ_US`], after this many in a row. One read is too short for large values.
@@ -52,16 +65,19 @@ impl LastRead {
 ///
 /// The sockets with small calls and the others have one such order each, and alternate. So do those with and without credit.
 /// Otherwise 200 small calls a second would be more than an equal share among thousands of sockets.
-pub(crate) fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<Item = T> {
+pub(crate) fn in_reading_order<T>(
+    sockets: Vec<(LastRead, T)>,
+) -> impl Iterator<Item = (LastRead, T)> {
     let count = sockets.len() as u64;
     let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
     let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
     sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
-    let kind =
-        |last: &LastRead| (last.bytes_per_call > SMALL_CALL_BYTES, last.credit > limits::FEW_CALLS);
-    take_turns(&mut sockets, |last| (last.client, kind(last)));
-    take_turns(&mut sockets, kind);
-    sockets.into_iter().map(|(.., socket)| socket)
+    take_turns(&mut sockets, |last| (last.client, last.kind()));
+    take_turns(&mut sockets, LastRead::kind);
+    let mut waiting = [0; 4];
+    sockets.iter().for_each(|(_, last, _)| waiting[last.kind()] += 1);
+    let counted = move |last: LastRead| LastRead { waiting: waiting[last.kind()], ..last };
+    sockets.into_iter().map(move |(_, last, socket)| (counted(last), socket))
 }
 
 /// Reorders the sockets so that their groups take turns, and keeps the order within each group.
@@ -84,7 +100,7 @@ mod tests {
         let (mut now_us, mut waits) = (0, vec![(0, 0); sockets.len()]);
         for turn in 0..400 {
             let end_us = now_us + 6_000;
-            for at in in_reading_order(reads.iter().copied().zip(0..).collect()) {
+            for (_, at) in in_reading_order(reads.iter().copied().zip(0..).collect()) {
                 let (last, longest) = &mut waits[at];
                 // All sockets are new at first, and then each must be read once.
                 *longest = if turn < 100 { 0 } else { (turn - *last).max(*longest) };
@@ -115,8 +131,26 @@ mod tests {
 
     #[test]
     fn next_read_is_longer_for_bytes_that_are_cheap() {
-        let next = |took_us| LastRead { bytes: 4_000, took_us, ..LastRead::default() }.fair_bytes();
-        assert_eq!([0, 10, 250, 1_000].map(next), [0, 100_000, 4_000, 1_000]);
+        let read = |took_us| LastRead { bytes: 40_000, took_us, ..LastRead::default() };
+        let sizes = [0, 100, 250, 1_000].map(|took_us| read(took_us).next_bytes(4_000));
+        assert_eq!(sizes, [4_000, 100_000, 40_000, 10_000]);
+    }
+
+    #[test]
+    fn cheap_handshake_earns_no_long_read() {
+        let handshake = LastRead { bytes: 1_500, took_us: 5, ..LastRead::default() };
+        assert_eq!(handshake.next_bytes(4_000), 6_000);
+    }
+
+    #[test]
+    fn reads_are_shorter_while_thousands_of_their_kind_wait() {
+        for (took_us, full) in [(0, 4_000), (250, 40_000)] {
+            let read = |credit| LastRead { bytes: 40_000, took_us, credit, ..LastRead::default() };
+            let sockets = [vec![(read(0), full / 10); 4_000], vec![(read(100), full)]].concat();
+            for (last, expected) in in_reading_order(sockets) {
+                assert_eq!(last.next_bytes(4_000), expected);
+            }
+        }
     }
 
     #[test]
@@ -127,7 +161,7 @@ mod tests {
                 LastRead { client: at % clients, at_us: at, bytes_per_call, ..LastRead::default() }
             };
             let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
-            assert!(order.take(2).any(|at| at == 999));
+            assert!(order.take(2).any(|(_, at)| at == 999));
         }
     }
 
@@ -141,7 +175,7 @@ mod tests {
             let modest = after(999, &[vec![1; 1_000], vec![32; long_reads]].concat());
             let flood = (0..999).map(|at| (after(at, &[1, 1, 32 * (at as usize % 2)]), at));
             let order = in_reading_order(flood.chain([(modest, 999)]).collect());
-            assert_eq!(order.take(2).any(|at| at == 999), passes);
+            assert_eq!(order.take(2).any(|(_, at)| at == 999), passes);
         }
     }
 
