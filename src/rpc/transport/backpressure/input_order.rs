@@ -14,6 +14,7 @@ const FULL_READS_MAX: usize = 400;
 const READ_GROWTH_MAX: usize = 4;
 /// A call of up to this many bytes takes a few microseconds to decode.
 const SMALL_CALL_BYTES: usize = 512;
+const KINDS: usize = 5;
 
 /// The last read of a socket.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,7 +43,11 @@ impl LastRead {
         LastRead { credit, ..self }
     }
 
+    /// One of [`KINDS`]. A probe needs only one read, so the sockets that have had none are a kind.
     fn kind(&self) -> usize {
+        if self.bytes == 0 {
+            return KINDS - 1;
+        }
         2 * usize::from(self.bytes_per_call > SMALL_CALL_BYTES)
             + usize::from(self.credit > limits::FEW_CALLS)
     }
@@ -74,7 +79,7 @@ pub(crate) fn in_reading_order<T>(
     sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
     take_turns(&mut sockets, |last| (last.client, last.kind()));
     take_turns(&mut sockets, LastRead::kind);
-    let mut waiting = [0; 4];
+    let mut waiting = [0; KINDS];
     sockets.iter().for_each(|(_, last, _)| waiting[last.kind()] += 1);
     let counted = move |last: LastRead| LastRead { waiting: waiting[last.kind()], ..last };
     sockets.into_iter().map(move |(_, last, socket)| (counted(last), socket))
@@ -158,7 +163,8 @@ mod tests {
         for (clients, many, one) in [(1, 2_000, 100), (1_000, 2_000, 100), (1_000, 100, 2_000)] {
             let read = |at: u64| {
                 let bytes_per_call = if at == 999 { one } else { many };
-                LastRead { client: at % clients, at_us: at, bytes_per_call, ..LastRead::default() }
+                let (client, bytes) = (at % clients, bytes_per_call);
+                LastRead { client, at_us: at, bytes, bytes_per_call, ..LastRead::default() }
             };
             let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
             assert!(order.take(2).any(|(_, at)| at == 999));
@@ -173,10 +179,19 @@ mod tests {
         };
         for (long_reads, passes) in [(20, true), (40, false)] {
             let modest = after(999, &[vec![1; 1_000], vec![32; long_reads]].concat());
-            let flood = (0..999).map(|at| (after(at, &[1, 1, 32 * (at as usize % 2)]), at));
+            let flood = (0..999).map(|at| (after(at, &[1, 1, 1 + 31 * (at as usize % 2)]), at));
             let order = in_reading_order(flood.chain([(modest, 999)]).collect());
             assert_eq!(order.take(2).any(|(_, at)| at == 999), passes);
         }
+    }
+
+    #[test]
+    fn new_socket_passes_thousands_that_have_been_read() {
+        let read =
+            |at| LastRead { at_us: at, bytes: 150, bytes_per_call: 150, ..LastRead::default() };
+        let new = LastRead { at_us: 5_000, ..LastRead::default() };
+        let sockets = (0..5_000).map(read).chain([new]).zip(0..).collect();
+        assert!(in_reading_order::<u32>(sockets).take(2).any(|(_, at)| at == 5_000));
     }
 
     #[test]
