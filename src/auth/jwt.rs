@@ -7,13 +7,12 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey};
+use aws_lc_rs::{hmac, signature as algorithms};
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use p521::ecdsa::signature::{Signer, Verifier};
-use ring::rand::SystemRandom;
-use ring::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey};
-use ring::{hmac, signature as algorithms};
 use serde_json::{Value, json};
 
 use super::{Identity, der};
@@ -79,17 +78,15 @@ pub const METHODS: [Method; 13] = [
 ];
 
 enum Signing {
-    Hmac(hmac::Key),
+    Hmac(Box<hmac::Key>),
     Rsa(Box<RsaKeyPair>, &'static dyn algorithms::RsaEncoding),
     Ecdsa(EcdsaKeyPair),
-    P521(Box<p521::ecdsa::SigningKey>),
     Ed25519(Ed25519KeyPair),
 }
 
 enum Verifying {
-    Hmac(hmac::Key),
-    Ring(UnparsedPublicKey<Vec<u8>>),
-    P521(Box<p521::ecdsa::VerifyingKey>),
+    Hmac(Box<hmac::Key>),
+    Public(UnparsedPublicKey<Vec<u8>>),
 }
 
 /// Signs and verifies tokens with the configured algorithm and keys.
@@ -122,8 +119,8 @@ impl Jwt {
         let public = public.filter(|file| !file.is_empty());
         let private = private.filter(|file| !file.is_empty());
         if method.family == Family::Hmac {
-            let key = || Ok(hmac::Key::new(method.hmac(), private.ok_or(KeyError::Missing)?));
-            let (signing, verifying) = (Some(Signing::Hmac(key()?)), Verifying::Hmac(key()?));
+            let key = Box::new(hmac::Key::new(method.hmac(), private.ok_or(KeyError::Missing)?));
+            let (signing, verifying) = (Some(Signing::Hmac(key.clone())), Verifying::Hmac(key));
             return Ok(Jwt { method, ttl_s, signing, verifying });
         }
         let signing = private.map(|file| method.signing(file)).transpose()?;
@@ -233,21 +230,22 @@ impl Method {
                 let algorithm = match self.bits {
                     256 => &algorithms::ECDSA_P256_SHA256_FIXED_SIGNING,
                     384 => &algorithms::ECDSA_P384_SHA384_FIXED_SIGNING,
-                    _ => {
-                        // ES512 uses the curve P-521, which `ring` lacks.
-                        let key = p521::ecdsa::SigningKey::from_slice(private).ok()?;
-                        return Some(Signing::P521(Box::new(key)));
-                    }
+                    _ => &algorithms::ECDSA_P521_SHA512_FIXED_SIGNING,
                 };
-                let random = SystemRandom::new();
-                let key = EcdsaKeyPair::from_private_key_and_public_key(
-                    algorithm, private, point?, &random,
-                );
+                let key = match point {
+                    Some(it) => {
+                        EcdsaKeyPair::from_private_key_and_public_key(algorithm, private, it)
+                    }
+                    None => EcdsaKeyPair::from_private_key_der(algorithm, &bytes),
+                };
                 Some(Signing::Ecdsa(key.ok()?))
             }
             Family::Ed25519 => {
-                // openssl writes PKCS#8 version 1, without the public key, which `from_pkcs8` rejects.
-                Some(Signing::Ed25519(Ed25519KeyPair::from_pkcs8_maybe_unchecked(&bytes).ok()?))
+                // Only the seed counts, as in Go. Old releases of ring gave the public key a wrong tag.
+                let seed = der::pkcs8_key(&bytes)?.strip_prefix(&[4, 32]);
+                let is_ed25519 = bytes.windows(5).any(|it| it == [6, 3, 0x2b, 0x65, 0x70]);
+                let key = Ed25519KeyPair::from_seed_unchecked(seed.filter(|_| is_ed25519)?);
+                Some(Signing::Ed25519(key.ok()?))
             }
             Family::Hmac => None,
         }
@@ -265,7 +263,7 @@ impl Method {
     }
 
     fn verifying(self, key: Vec<u8>) -> Result<Verifying, KeyError> {
-        let algorithm: &'static dyn signature::VerificationAlgorithm =
+        let algorithm: &'static dyn algorithms::VerificationAlgorithm =
             match (self.family, self.bits) {
                 (Family::RsaPkcs1, 256) => &algorithms::RSA_PKCS1_2048_8192_SHA256,
                 (Family::RsaPkcs1, 384) => &algorithms::RSA_PKCS1_2048_8192_SHA384,
@@ -275,25 +273,23 @@ impl Method {
                 (Family::RsaPss, _) => &algorithms::RSA_PSS_2048_8192_SHA512,
                 (Family::Ecdsa, 256) => &algorithms::ECDSA_P256_SHA256_FIXED,
                 (Family::Ecdsa, 384) => &algorithms::ECDSA_P384_SHA384_FIXED,
-                (Family::Ecdsa, _) => {
-                    let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(&key);
-                    let key = key.map_err(|_| KeyError::Public)?;
-                    return Ok(Verifying::P521(Box::new(key)));
-                }
+                (Family::Ecdsa, _) => &algorithms::ECDSA_P521_SHA512_FIXED,
                 (Family::Ed25519, _) => &algorithms::ED25519,
                 (Family::Hmac, _) => return Err(KeyError::Public),
             };
         // Reject a key for another curve, which shows in its length.
         let lengths: &[usize] = match (self.family, self.bits) {
             (Family::Ecdsa, 256) => &[65],
-            (Family::Ecdsa, _) => &[97],
+            (Family::Ecdsa, 384) => &[97],
+            // The point may be compressed.
+            (Family::Ecdsa, _) => &[133, 67],
             (Family::Ed25519, _) => &[32],
             _ => &[],
         };
         if !lengths.is_empty() && !lengths.contains(&key.len()) {
             return Err(KeyError::Public);
         }
-        Ok(Verifying::Ring(UnparsedPublicKey::new(algorithm, key)))
+        Ok(Verifying::Public(UnparsedPublicKey::new(algorithm, key)))
     }
 }
 
@@ -305,10 +301,6 @@ impl Signing {
             Signing::Hmac(_) => Vec::new(),
             Signing::Rsa(key, _) => key.public_key().as_ref().to_vec(),
             Signing::Ecdsa(key) => key.public_key().as_ref().to_vec(),
-            Signing::P521(key) => {
-                let point = p521::ecdsa::VerifyingKey::from(key.as_ref()).to_encoded_point(false);
-                point.as_bytes().to_vec()
-            }
             Signing::Ed25519(key) => key.public_key().as_ref().to_vec(),
         }
     }
@@ -318,15 +310,11 @@ impl Signing {
         Some(match self {
             Signing::Hmac(key) => hmac::sign(key, message).as_ref().to_vec(),
             Signing::Rsa(key, encoding) => {
-                let mut signature = vec![0; key.public().modulus_len()];
+                let mut signature = vec![0; key.public_modulus_len()];
                 key.sign(*encoding, &random, message, &mut signature).ok()?;
                 signature
             }
             Signing::Ecdsa(key) => key.sign(&random, message).ok()?.as_ref().to_vec(),
-            Signing::P521(key) => {
-                let signature: p521::ecdsa::Signature = key.try_sign(message).ok()?;
-                signature.to_bytes().to_vec()
-            }
             Signing::Ed25519(key) => key.sign(message).as_ref().to_vec(),
         })
     }
@@ -336,9 +324,7 @@ impl Verifying {
     fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match self {
             Verifying::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
-            Verifying::Ring(key) => key.verify(message, signature).is_ok(),
-            Verifying::P521(key) => p521::ecdsa::Signature::from_slice(signature)
-                .is_ok_and(|signature| key.verify(message, &signature).is_ok()),
+            Verifying::Public(key) => key.verify(message, signature).is_ok(),
         }
     }
 }

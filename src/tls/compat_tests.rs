@@ -94,15 +94,19 @@ fn chain_through_non_ca_intermediate_is_rejected() {
 }
 
 #[test]
-fn client_offering_only_p521_can_connect() {
+fn client_offering_only_p521_or_a_post_quantum_group_can_connect() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let contents = files(Some(&own), Some(&authority));
-    for version in [Version::Tls12, Version::Tls13] {
+    for (version, only) in [
+        (Version::Tls12, NamedGroup::secp521r1),
+        (Version::Tls13, NamedGroup::secp521r1),
+        (Version::Tls13, NamedGroup::X25519MLKEM768),
+    ] {
         let policy = Policy::new(version, version, Vec::new()).unwrap();
         let server = material(&contents, &Rules::default(), &policy);
         let mut provider = CryptoProvider::clone(&policy.provider());
-        provider.kx_groups.retain(|group| group.name() == NamedGroup::secp521r1);
+        provider.kx_groups.retain(|group| group.name() == only);
         let client = plain(&contents);
         let verifier = verify::ServerVerifier::new(
             verify::Trusted {
@@ -161,4 +165,42 @@ fn pem_loading_ignores_byte_order_marks_and_explains_malformed_files() {
     let encrypted = own.key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
     let encrypted = error(&own.certificate, &encrypted);
     assert!(encrypted.starts_with("key.pem: the private key is encrypted"), "{encrypted}");
+}
+
+#[test]
+fn post_quantum_key_exchange_is_preferred() {
+    assert_eq!(Policy::default().provider().kx_groups[0].name(), NamedGroup::X25519MLKEM768);
+}
+
+#[test]
+fn own_certificate_may_have_a_p521_key() {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512).unwrap();
+    let params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    let certificate = params.self_signed(&key).unwrap().pem();
+    let trusted = Some(content("ca.pem", certificate.clone()));
+    let own = Issued { certificate, key: key.serialize_pem(), serial: 1 };
+    for version in [Version::Tls12, Version::Tls13] {
+        let contents = Contents { trusted: trusted.clone(), ..files(Some(&own), None) };
+        let member = of_version(&contents, version);
+        let outcome = handshake(&member, &member, "localhost");
+        assert_eq!((outcome.server.err(), outcome.client.err()), (None, None));
+    }
+}
+
+#[test]
+fn ed25519_key_as_old_releases_of_ring_wrote_it_is_accepted() {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+    let params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    let certificate = params.self_signed(&key).unwrap().pem();
+    let parts: [&[u8]; 4] = [
+        &[0x30, 0x53, 2, 1, 1],
+        &key.serialize_der()[5..48],
+        &[0xa1, 0x23, 3, 0x21, 0],
+        key.public_key_raw(),
+    ];
+    let key = ::pem::encode(&::pem::Pem::new("PRIVATE KEY", parts.concat()));
+    let trusted = Some(content("ca.pem", certificate.clone()));
+    let member =
+        plain(&Contents { trusted, ..files(Some(&Issued { certificate, key, serial: 1 }), None) });
+    assert_eq!(handshake(&member, &member, "localhost").client.err(), None);
 }

@@ -13,6 +13,7 @@ use rustls::{InconsistentKeys, RootCertStore, crypto::CryptoProvider};
 use x509_parser::parse_x509_certificate;
 
 use super::revoked::{self, Revoked};
+use super::secret::KEY_PREFIX;
 use super::verify::{ClientVerifier, Restrictions, ServerVerifier, Trusted};
 use super::{Certificate, Policy, pem};
 
@@ -239,7 +240,7 @@ fn certified_key(
     (chain, key): &Read,
     provider: &CryptoProvider,
 ) -> Result<Arc<SingleCertAndKey>, String> {
-    let key = provider.key_provider.load_private_key(key.clone_key());
+    let key = provider.key_provider.load_private_key(without_public_key(key));
     let key = key.map_err(|error| in_pair(pair, &error))?;
     let own = chain.first().and_then(|der| parse_x509_certificate(der).ok());
     let is_its_key = match (&own, key.public_key()) {
@@ -252,6 +253,16 @@ fn certified_key(
         return Err(in_pair(pair, &InconsistentKeys::KeyMismatch.into()));
     }
     Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain.clone(), key))))
+}
+
+/// Leaves out the public part of an Ed25519 key. Old releases of ring gave it a wrong tag, which aws-lc refuses.
+fn without_public_key(key: &PrivateKeyDer<'_>) -> PrivateKeyDer<'static> {
+    // The length and the version come before this.
+    let after_version = key.secret_der().get(5..).and_then(|it| it.strip_prefix(&KEY_PREFIX[5..]));
+    match after_version.and_then(|it| it.get(..32)) {
+        Some(seed) => PrivateKeyDer::Pkcs8([&KEY_PREFIX[..], seed].concat().into()),
+        None => key.clone_key(),
+    }
 }
 
 fn in_file(file: &Content, error: &dyn std::fmt::Display) -> String {

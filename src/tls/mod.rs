@@ -7,7 +7,7 @@
 //! revoked.rs      serial numbers from certificate revocation lists
 //! verify.rs       certificate verification: chain, revocation, allowed names
 //! chain.rs        chain verification for certificates that webpki rejects
-//! p521.rs         the P-521 curve, which some clients require
+//! p521.rs         the key exchange on the P-521 curve, which some clients require
 //! pem.rs          cleanup and diagnosis of malformed PEM files
 //! address.rs      checks a peer's certificate against its source address
 //! material.rs     builds server and client configurations from file contents
@@ -22,7 +22,7 @@
 //! mismatched file rejects the set. Sessions are never resumed, so each connection is verified under the rules in force
 //! when it opens. Bad input from the remote side ends the session, never the process.
 //!
-//! rustls reads the wall clock itself, only to check certificate validity, and ring draws its own randomness.
+//! rustls reads the wall clock itself, only to check certificate validity, and aws-lc draws its own randomness.
 
 mod address;
 #[doc(hidden)]

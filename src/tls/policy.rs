@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion};
 
 use super::p521;
@@ -152,11 +152,9 @@ impl Policy {
     }
 
     pub fn provider(&self) -> Arc<CryptoProvider> {
-        let mut provider = ring::default_provider();
+        let mut provider = aws_lc_rs::default_provider();
         // P-521 goes last, so only clients that offer no other group use it.
         provider.kx_groups.push(&p521::Group);
-        let signatures = provider.signature_verification_algorithms;
-        provider.signature_verification_algorithms = p521::with_signatures(signatures);
         if !self.suites.is_empty() {
             let all = std::mem::take(&mut provider.cipher_suites);
             let is_13 = |suite: &&SupportedCipherSuite| suite.tls13().is_some();

@@ -3,8 +3,8 @@
 
 use std::num::NonZeroU32;
 
+use aws_lc_rs::pbkdf2;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ED25519};
-use ring::pbkdf2;
 use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 
 use super::{Content, Contents, Material, Pair, Policy, Rules};
@@ -16,7 +16,7 @@ const SALT: &[u8] = b"ringd join secret 1";
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(20_000).expect("it is not 0");
 const NAME: &str = "ringd-peer";
 /// The PKCS #8 encoding of an Ed25519 key up to its 32 bytes (RFC 8410).
-const KEY_PREFIX: [u8; 16] =
+pub(super) const KEY_PREFIX: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
 impl Material {

@@ -107,7 +107,7 @@ impl Location {
     /// Builds the client, which sends no request yet.
     pub(super) fn open(&self, demands: Demands) -> io::Result<Opened> {
         // The HTTP client takes its cryptography from this process-wide setting. It fails only if it is set already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let backoff = BackoffConfig::default();
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
         let variables = options::variables();

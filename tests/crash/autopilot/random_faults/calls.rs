@@ -34,7 +34,7 @@ impl Caller {
         let key = PrivateKeyDer::from_pem_file(pki.path(&format!("{file}-key.pem"))).expect("PEM");
         let mut roots = RootCertStore::empty();
         roots.add(read("ca.pem")).expect("an authority");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions of TLS")
