@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf, unescape};
 use super::merge_sort::Rows;
-use super::range::{Filter, KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
+use super::range::{KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
 use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyMeta, put_key_only};
 use super::residency_probe::ResidencyProbe;
@@ -212,34 +212,21 @@ impl LargeRange {
         let request = self.request.clone();
         let query = Query::of(&request, self.revision);
         let mut scan = reader.scan_ahead(rest_of(&request, &self.next), self.revision);
-        // With a sort target but no order, etcd sorts only the first `limit + 1` keys.
-        let fetch_max = match Sort::of(&request) {
-            Some(sort) if sort.implied && query.filter == Filter::default() => {
-                query.limit.saturating_add(1)
-            }
-            _ => u64::MAX,
-        };
         let mut steps = 0;
         while scan.next()? {
             self.seen += 1;
             steps += 1;
             let entry = scan.entry()?;
-            if self.stage == Stage::Measuring {
-                let mut is_enough = self.seen == fetch_max;
-                if query.filter.admits(&entry) {
-                    is_enough |= !self.choose(reader, &query, &entry, &mut steps)?;
+            if self.stage == Stage::Measuring
+                && query.filter.admits(&entry)
+                && !self.choose(reader, &query, &entry, &mut steps)?
+            {
+                // The rest of the range matters only for `count`. Scan it only if there is no cheaper way to get that.
+                if let Some(count) = reader.count_within(query.interval, self.revision, keys_max)? {
+                    self.seen = count;
+                    return Ok(true);
                 }
-                if is_enough {
-                    // The rest of the range matters only for `count`. Scan it only if there is no cheaper way to get
-                    // that.
-                    if let Some(count) =
-                        reader.count_within(query.interval, self.revision, keys_max)?
-                    {
-                        self.seen = count;
-                        return Ok(true);
-                    }
-                    self.stage = Stage::Counting;
-                }
+                self.stage = Stage::Counting;
             }
             if query.interval.end == End::Single {
                 return Ok(true);
@@ -353,9 +340,7 @@ impl LargeRange {
             let before = out.len();
             match values {
                 Values::Whole => messages.stored(row.revision())?.put(out, self.field)?,
-                Values::None { leases } => {
-                    write_key_only(reader, &messages, row.revision(), self.field, leases, out)?;
-                }
+                Values::None => write_key_only(reader, &messages, row.revision(), self.field, out)?,
             }
             if out.len() - before != row.len as usize {
                 return Err(MvccError::damaged("a key's entry disagrees with its record"));
@@ -373,7 +358,6 @@ fn write_key_only(
     messages: &MessageLookup<'_>,
     revision: Revision,
     field: u8,
-    leases: bool,
     out: &mut Vec<u8>,
 ) -> Result<(), MvccError> {
     // A row holds only a revision. The record gives the key, and the KEY tree the rest, without reading any chunks.
@@ -382,8 +366,7 @@ fn write_key_only(
         Some(version) if version.revision == revision => version.meta,
         _ => return Err(MvccError::damaged("a record has no entry of its key")),
     };
-    let lease = if leases { meta.lease } else { 0 };
-    put_key_only(out, field, key.prefix(), revision.main, &meta, lease);
+    put_key_only(out, field, key.prefix(), revision.main, &meta);
     Ok(())
 }
 

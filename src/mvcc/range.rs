@@ -1,12 +1,9 @@
 //! Range requests: selecting, sorting, limiting and encoding the keys.
 //!
-//! etcd's observable rules (`server/etcdserver/txn/range.go`, `mvcc/index.go` of 3.7.1):
-//!
 //! - `count` is the number of keys in the range at the revision, regardless of limit and filters.
 //! - `more` is set if the limit dropped a key that would otherwise have been returned.
-//! - With a sort order (other than none or ascending by key) or any revision filter, the limit applies after filtering
-//!   and sorting. A sort target without an order sorts ascending, but only the first `limit + 1` keys in key order.
-//! - etcd serves `keys_only` from its index, which has no leases. Leases appear only when sorting by value.
+//! - The limit applies after filtering and sorting. A sort target without an order sorts ascending.
+//! - `keys_only` leaves out the values, and nothing else.
 //!
 //! Keys that compare equal stay in key order. etcd's sort is unstable, but agrees for up to twelve keys.
 
@@ -41,12 +38,10 @@ pub struct RangeOutcome {
     pub written: i64,
 }
 
-/// Whether the request has no sort order, or asks for ascending key order. Reading keys can then stop at the request's
-/// limit.
+/// Whether the request asks for ascending key order. Reading keys can then stop at the request's limit.
 pub fn is_default_order(request: &RangeRequest) -> bool {
-    request.sort_order == SortOrder::None as i32
-        || (request.sort_target == SortTarget::Key as i32
-            && request.sort_order == SortOrder::Ascend as i32)
+    request.sort_target == SortTarget::Key as i32
+        && [SortOrder::None as i32, SortOrder::Ascend as i32].contains(&request.sort_order)
 }
 
 pub fn has_revision_filters(request: &RangeRequest) -> bool {
@@ -286,16 +281,9 @@ impl<'a> Reader<'a> {
     }
 
     fn sorted(&self, query: &Query<'_>, sort: Sort, out: &mut Vec<u8>) -> Result<Found, MvccError> {
-        // With a sort target but no order, etcd applies the limit before it sorts.
-        let fetch_max = if sort.implied && query.filter == Filter::default() {
-            query.limit.saturating_add(1)
-        } else {
-            u64::MAX
-        };
         let mut rows = Vec::new();
         let mut scan = self.scan(query.interval, query.revision);
         let messages = self.messages();
-        let mut seen = Seen::All(0);
         let (mut fetched, mut compared_bytes) = (0, 0);
         while scan.next()? {
             fetched += 1;
@@ -307,11 +295,6 @@ impl<'a> Reader<'a> {
             if fetched > query.bounds.keys || compared_bytes > query.bounds.compared_bytes() {
                 return Ok(Found::over_budget());
             }
-            if fetched == fetch_max {
-                seen = Seen::AtLeast(fetched);
-                break;
-            }
-            seen = Seen::All(fetched);
         }
         let comparisons = u64::from(rows.len().max(1).ilog2());
         let round = rows.len() as u64 * COMPARISON_COST + compared_bytes / cost::BYTES_PER_UNIT;
@@ -330,7 +313,8 @@ impl<'a> Reader<'a> {
                 return Ok(Found::over_budget());
             }
         }
-        Ok(Found { seen, more, written: rows.len() as u64, last, over_budget: false })
+        let (seen, written) = (Seen::All(fetched), rows.len() as u64);
+        Ok(Found { seen, more, written, last, over_budget: false })
     }
 }
 
@@ -387,17 +371,12 @@ pub(super) const COMPARED_AT_ONCE_MAX_BYTES: u64 = 4 << 20;
 
 impl<'r> Query<'r> {
     pub fn of(request: &'r RangeRequest, revision: i64) -> Query<'r> {
-        let by_value = request.sort_target == SortTarget::Value as i32;
         Query {
             interval: Interval::new(&request.key, &request.range_end),
             revision,
             limit: if request.limit > 0 { request.limit as u64 } else { u64::MAX },
             filter: Filter::of(request),
-            values: if request.keys_only {
-                Values::None { leases: by_value }
-            } else {
-                Values::Whole
-            },
+            values: if request.keys_only { Values::None } else { Values::Whole },
             field: KVS,
             bounds: UNBOUNDED,
             page_bytes: usize::MAX,
@@ -419,16 +398,8 @@ impl<'r> Query<'r> {
     ) -> Result<(), MvccError> {
         match self.values {
             Values::Whole => messages.stored(entry.revision)?.put(out, self.field)?,
-            Values::None { leases } => {
-                let lease = if leases { entry.meta.lease } else { 0 };
-                put_key_only(
-                    out,
-                    self.field,
-                    entry.prefix,
-                    entry.revision.main,
-                    &entry.meta,
-                    lease,
-                );
+            Values::None => {
+                put_key_only(out, self.field, entry.prefix, entry.revision.main, &entry.meta);
             }
         }
         Ok(())
@@ -436,18 +407,18 @@ impl<'r> Query<'r> {
 
     /// Number of bytes that [`Query::write`] appends for this entry.
     pub fn written_len(&self, entry: &Entry<'_>) -> usize {
-        let (value_len, lease) = match self.values {
-            Values::Whole => (entry.meta.value_len, entry.meta.lease),
-            Values::None { leases } => (0, if leases { entry.meta.lease } else { 0 }),
+        let value_len = match self.values {
+            Values::Whole => entry.meta.value_len,
+            Values::None => 0,
         };
-        field_len(entry.prefix, entry.revision.main, &entry.meta, value_len, lease)
+        field_len(entry.prefix, entry.revision.main, &entry.meta, value_len, entry.meta.lease)
     }
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Values {
     Whole,
-    None { leases: bool },
+    None,
 }
 
 /// The request's filters on mod and create revision. 0 means no bound.
@@ -509,8 +480,6 @@ enum Seen {
 pub(super) struct Sort {
     pub target: SortTarget,
     pub descending: bool,
-    /// Whether ascending order is only implied, because the request gave a sort target but no sort order.
-    pub implied: bool,
 }
 
 impl Sort {
@@ -522,7 +491,7 @@ impl Sort {
             return None;
         }
         let descending = order == SortOrder::Descend;
-        Some(Sort { target, descending, implied: order == SortOrder::None })
+        Some(Sort { target, descending })
     }
 
     pub fn by_value(self) -> bool {
@@ -577,10 +546,7 @@ impl<'a> Row<'a> {
     fn write(&self, values: Values, out: &mut Vec<u8>) -> Result<(), MvccError> {
         match values {
             Values::Whole => self.stored.put(out, KVS)?,
-            Values::None { leases } => {
-                let lease = if leases { self.message.lease } else { 0 };
-                put_message(out, KVS, &KeyValue { lease, ..self.message });
-            }
+            Values::None => put_message(out, KVS, &self.message),
         }
         Ok(())
     }

@@ -384,20 +384,13 @@ pub fn field_len(
 
 /// Appends a key's `mvccpb.KeyValue` without its value, as protobuf field `field`. `prefix` is the key as encoded in
 /// the B-tree. Pass 0 for `lease` if the response must omit the lease.
-pub fn put_key_only(
-    out: &mut Vec<u8>,
-    field: u8,
-    prefix: &[u8],
-    modified: i64,
-    meta: &KeyMeta,
-    lease: i64,
-) {
+pub fn put_key_only(out: &mut Vec<u8>, field: u8, prefix: &[u8], modified: i64, meta: &KeyMeta) {
     let key_len = super::keys::unescaped_len(prefix);
     let ints = [
         (CREATE_REVISION, meta.create),
         (MOD_REVISION, modified),
         (VERSION, meta.version),
-        (LEASE, lease),
+        (LEASE, meta.lease),
     ];
     let key_field_len = delimited_len(key_len);
     let len = key_field_len + ints.into_iter().map(|(_, value)| int_len(value)).sum::<usize>();
@@ -504,7 +497,13 @@ mod tests {
             };
             for lease in [0, kv.lease] {
                 let mut out = Vec::new();
-                put_key_only(&mut out, 2, KeyBuf::of(key).prefix(), kv.modified, &meta, lease);
+                put_key_only(
+                    &mut out,
+                    2,
+                    KeyBuf::of(key).prefix(),
+                    kv.modified,
+                    &KeyMeta { lease, ..meta },
+                );
                 let expected = message(&KeyValue { value: b"", lease, ..kv });
                 let mut wrapped = Vec::new();
                 put_bytes(&mut wrapped, 2, &expected.encode_to_vec());

@@ -72,7 +72,11 @@ impl<'a> ResidencyProbe<'a> {
 
     pub fn range(&mut self, request: &RangeRequest) {
         // A count usually needs only the subtree counts, not a scan of the range.
-        let limit = if request.count_only { 1 } else { request.limit };
+        let limit = match request.count_only {
+            true => 1,
+            false if super::is_default_order(request) => request.limit,
+            false => 0,
+        };
         let values = !request.keys_only && !request.count_only;
         let _ = self.read(
             Interval::new(&request.key, &request.range_end),

@@ -21,6 +21,7 @@ mod ctl_failover;
 mod differential {
     mod administration;
     pub mod generate;
+    mod intended;
     mod json;
     pub mod request;
     mod ties;

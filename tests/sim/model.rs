@@ -398,8 +398,6 @@ fn answer(request: &RangeRequest, all: Vec<KeyValue>, current: i64) -> RangeResp
     }
     let target = SortTarget::try_from(request.sort_target).expect("a known target");
     let order = SortOrder::try_from(request.sort_order).expect("a known order");
-    let in_key_order =
-        order == SortOrder::None || (target == SortTarget::Key && order == SortOrder::Ascend);
     let &RangeRequest {
         min_mod_revision: min_mod,
         max_mod_revision: max_mod,
@@ -407,11 +405,7 @@ fn answer(request: &RangeRequest, all: Vec<KeyValue>, current: i64) -> RangeResp
         max_create_revision: max_create,
         ..
     } = request;
-    let is_filtered = [min_mod, max_mod, min_create, max_create] != [0; 4];
     let mut kvs = all;
-    if request.limit > 0 && in_key_order && !is_filtered {
-        kvs.truncate((request.limit as usize).saturating_add(1));
-    }
     kvs.retain(|kv| {
         (max_mod == 0 || kv.mod_revision <= max_mod)
             && (min_mod == 0 || kv.mod_revision >= min_mod)
@@ -437,9 +431,6 @@ fn answer(request: &RangeRequest, all: Vec<KeyValue>, current: i64) -> RangeResp
     if request.keys_only {
         for kv in &mut kvs {
             kv.value.clear();
-            if target != SortTarget::Value {
-                kv.lease = 0;
-            }
         }
     }
     response.kvs = kvs;

@@ -311,7 +311,7 @@ fn range_limit_sets_the_more_flag_but_does_not_change_count() {
 }
 
 #[test]
-fn limit_applies_after_sorting_only_with_explicit_sort_order() {
+fn limit_applies_after_sorting_also_without_a_sort_order() {
     let mut fixture = Fixture::new();
     for (key, value) in [("a", "3"), ("b", "2"), ("c", "1"), ("d", "0")] {
         fixture.put(key, value);
@@ -325,7 +325,7 @@ fn limit_applies_after_sorting_only_with_explicit_sort_order() {
     assert_eq!(keys(&fixture.range(&sorted(ASCENDING)).unwrap()), ["d", "c"]);
     assert_eq!(keys(&fixture.range(&sorted(DESCENDING)).unwrap()), ["a", "b"]);
     let response = fixture.range(&sorted(0)).unwrap();
-    assert_eq!(keys(&response), ["c", "b"], "the least two of the first three keys");
+    assert_eq!(keys(&response), ["d", "c"]);
     assert!(response.more);
     assert_eq!(response.count, 4);
 }
@@ -412,15 +412,15 @@ fn historical_reads_are_unaffected_by_later_writes() {
 }
 
 #[test]
-fn keys_only_omits_lease_unless_sorted_by_value() {
+fn keys_only_keeps_the_lease() {
     let mut fixture = Fixture::new();
     fixture.put_request(&put_with_lease("a", "v", 7)).unwrap();
     for (key, range_end) in [("a", ""), ("a", "\0")] {
         let keys_only = RangeRequest { keys_only: true, ..range(key, range_end) };
         let kv = fixture.range(&keys_only).unwrap().kvs.remove(0);
-        assert_eq!((&kv.value[..], kv.lease, kv.version), (&b""[..], 0, 1));
+        assert_eq!((&kv.value[..], kv.lease, kv.version), (&b""[..], 7, 1));
         let by_mod = RangeRequest { sort_target: BY_MOD, ..keys_only.clone() };
-        assert_eq!(fixture.range(&by_mod).unwrap().kvs[0].lease, 0);
+        assert_eq!(fixture.range(&by_mod).unwrap().kvs[0].lease, 7);
         let by_value = RangeRequest { sort_target: BY_VALUE, ..keys_only };
         let kv = fixture.range(&by_value).unwrap().kvs.remove(0);
         assert_eq!((&kv.value[..], kv.lease), (&b""[..], 7));

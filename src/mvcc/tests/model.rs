@@ -94,9 +94,6 @@ impl Model {
         if request.count_only {
             return Ok(response);
         }
-        let default_order = request.sort_order == SortOrder::None as i32
-            || (request.sort_target == SortTarget::Key as i32
-                && request.sort_order == SortOrder::Ascend as i32);
         let filters = [
             request.min_mod_revision,
             request.max_mod_revision,
@@ -104,9 +101,6 @@ impl Model {
             request.max_create_revision,
         ];
         let mut kvs = all;
-        if request.limit > 0 && default_order && filters == [0; 4] {
-            kvs.truncate(request.limit as usize + 1);
-        }
         kvs.retain(|kv| {
             let [min_mod, max_mod, min_create, max_create] = filters;
             !(max_mod != 0 && kv.mod_revision > max_mod
@@ -141,9 +135,6 @@ impl Model {
         if request.keys_only {
             for kv in &mut kvs {
                 kv.value.clear();
-                if request.sort_target != SortTarget::Value as i32 {
-                    kv.lease = 0;
-                }
             }
         }
         response.kvs = kvs;

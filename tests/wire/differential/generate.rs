@@ -254,11 +254,6 @@ impl Generator {
             0 => Request::Range(self.range(world)),
             1 => {
                 let mut range = self.range(world);
-                if range.sort_order == 0 {
-                    // etcd would sort each chunk and resume after its last key, so the result would depend on the order
-                    // of ties.
-                    range.sort_target = 0;
-                }
                 if self.rng.percent(70) {
                     range.sort_order = 0;
                     range.sort_target = 0;
@@ -399,6 +394,7 @@ impl Generator {
         if self.rng.percent(2) {
             range.sort_target = self.rng.pick(&[5, -1, i32::MIN]);
         }
+        super::intended::give_sort_order(&mut range);
         range.serializable = self.rng.percent(30);
         range.keys_only = self.rng.percent(15);
         range.count_only = self.rng.percent(15);

@@ -91,6 +91,8 @@ pub fn path(request: &Request) -> Option<&'static str> {
 
 fn without_ties(range: &mut pb::RangeRequest) {
     range.sort_target = 0;
+    // The responses are compared as text, so `intended::drop_leases` cannot correct them.
+    range.keys_only &= range.count_only;
 }
 
 fn without_ties_in(txn: &mut pb::TxnRequest) {

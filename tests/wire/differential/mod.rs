@@ -13,6 +13,7 @@ mod administration;
 mod everything;
 mod gateway;
 mod generate;
+mod intended;
 mod json;
 mod permissions;
 mod request;

@@ -357,6 +357,10 @@ pub fn same(request: &Request, left: &Response, right: &Response) -> bool {
                 ties::normalize(range, left);
                 ties::normalize(range, right);
             }
+            (Request::RangeStream(range), Content::RangeStream(ours), _) => {
+                let chunks = ours.range_response.iter_mut();
+                chunks.for_each(|chunk| super::intended::drop_leases(range, chunk));
+            }
             (Request::Txn(txn), Content::Txn(left), Content::Txn(right)) => {
                 ties::normalize_txn(txn, left);
                 ties::normalize_txn(txn, right);

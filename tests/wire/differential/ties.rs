@@ -27,6 +27,7 @@ pub fn normalize(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
             _ => ascending,
         }
     };
+    super::intended::drop_leases(request, response);
     let kvs = &mut response.kvs;
     if request.sort_target == SortTarget::Key as i32 || response.count <= STABLE_MAX {
         return;

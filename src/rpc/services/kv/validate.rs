@@ -229,4 +229,12 @@ mod tests {
         };
         assert_eq!(cost::txn(&request), 257 + 258);
     }
+
+    #[test]
+    fn range_stream_refuses_a_sort_target_without_an_order() {
+        let request = RangeRequest { key: "a".into(), ..Default::default() };
+        assert_eq!(range_stream(&request), Ok(()));
+        let by_value = RangeRequest { sort_target: SortTarget::Value as i32, ..request };
+        assert_eq!(range_stream(&by_value), Err(error::STREAM_SORT));
+    }
 }
