@@ -87,7 +87,7 @@ impl Core {
         message: &Bytes,
     ) -> Result<(), RpcError> {
         let request = txn_of(message.clone())?;
-        validate::txn_for_etcd(&request, None)?;
+        validate::txn_for_etcd(&request)?;
         // Older etcd members skip the reads of a transaction that another member proposed. If a read failed the
         // transaction here, they would still apply its writes.
         if self.node.has_older_etcd() {

@@ -59,17 +59,27 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), RpcError> {
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
     txn_ops(request, ops_max as i64)?;
     // As in etcd, both branches are checked, although only one will run.
-    if has_overlap(request) { Err(error::DUPLICATE_KEY) } else { Ok(()) }
+    if has_overlap(request) {
+        return Err(error::DUPLICATE_KEY);
+    }
+    // The value or the lease that such a put should keep is gone by then.
+    puts_after_open_delete(request, None, |put| put.ignore_value || put.ignore_lease).map(drop)
 }
 
 /// Rejects a transaction that etcd members would mishandle: one that deletes an open-ended range (`range_end` is `\0`),
 /// and then puts a key in that range. etcd accepts it, and then loses the key or panics.
+pub fn txn_for_etcd(request: &TxnRequest) -> Result<(), RpcError> {
+    puts_after_open_delete(request, None, |_| true).map(drop)
+}
+
+/// Fails if a put that `is_refused` may follow an open-ended delete of its key.
 ///
 /// The function calls itself for nested transactions. `deleted` is the lowest key that an earlier open-ended delete may
 /// have covered. The result is `deleted`, updated with the open-ended deletes in `request`.
-pub fn txn_for_etcd<'r>(
+fn puts_after_open_delete<'r>(
     request: &'r TxnRequest,
     deleted: Option<&'r Bytes>,
+    is_refused: fn(&PutRequest) -> bool,
 ) -> Result<Option<&'r Bytes>, RpcError> {
     let lowest = |a: Option<&'r Bytes>, b: Option<&'r Bytes>| a.into_iter().chain(b).min();
     let branch = |ops: &'r [RequestOp]| {
@@ -77,10 +87,14 @@ pub fn txn_for_etcd<'r>(
             Some(Request::RequestDeleteRange(delete)) if delete.range_end == "\0" => {
                 Ok(lowest(deleted, Some(&delete.key)))
             }
-            Some(Request::RequestPut(put)) if deleted.is_some_and(|from| *from <= put.key) => {
+            Some(Request::RequestPut(put))
+                if deleted.is_some_and(|from| *from <= put.key) && is_refused(put) =>
+            {
                 Err(error::DUPLICATE_KEY)
             }
-            Some(Request::RequestTxn(nested)) => txn_for_etcd(nested, deleted),
+            Some(Request::RequestTxn(nested)) => {
+                puts_after_open_delete(nested, deleted, is_refused)
+            }
             _ => Ok(deleted),
         })
     };
@@ -236,5 +250,23 @@ mod tests {
         assert_eq!(range_stream(&request), Ok(()));
         let by_value = RangeRequest { sort_target: SortTarget::Value as i32, ..request };
         assert_eq!(range_stream(&by_value), Err(error::STREAM_SORT));
+    }
+
+    #[test]
+    fn put_that_keeps_a_value_or_lease_is_refused_after_an_open_ended_delete_of_its_key() {
+        for ignore_value in [false, true] {
+            let keep = |key: &'static str| {
+                let (key, ignore_lease) = (key.into(), !ignore_value);
+                let put = PutRequest { key, ignore_value, ignore_lease, ..Default::default() };
+                RequestOp { request: Some(Request::RequestPut(put)) }
+            };
+            let (delete, refused) = (|| delete_op(b"k", b"\0"), Err(error::DUPLICATE_KEY));
+            assert_eq!(check(vec![delete(), keep("k")]), refused);
+            assert_eq!(check(vec![nested(vec![], vec![delete()]), keep("z")]), refused);
+            assert_eq!(check(vec![delete(), nested(vec![], vec![keep("z")])]), refused);
+            assert_eq!(check(vec![delete(), keep("a"), put_op(b"k")]), Ok(()));
+            assert_eq!(check(vec![keep("k"), delete()]), Ok(()));
+            assert_eq!(check(vec![nested(vec![delete()], vec![keep("k")])]), Ok(()));
+        }
     }
 }
