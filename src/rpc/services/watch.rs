@@ -243,12 +243,11 @@ impl Core {
                 })
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                // The response covers the whole stream, so it is only sent if every watcher is synced.
+                // The response covers the whole stream, so it is only sent if every watcher is synced or cancelled.
                 self.node.applier.store.charge(WATCHER_CHECK_COST * call.watchers.len() as u64);
                 let slots = call.watchers.values().map(|watching| watching.slot);
-                let synced = !call.watchers.is_empty()
-                    && slots.clone().all(|slot| slot.is_some())
-                    && self.watch.hub.all_synced(slots.flatten());
+                let synced =
+                    !call.watchers.is_empty() && self.watch.hub.all_synced(slots.flatten());
                 // Not the store's revision: events up to that one may still be unsent, and the client would resume
                 // after them.
                 let revision = self.watch.hub.notified();
