@@ -41,12 +41,14 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     operations(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether all requests are serializable ranges, so that the member may serve the transaction from its local state.
+/// Whether the transaction has operations, and all are serializable ranges. Only then has the client allowed the member
+/// to serve it from its local state.
 pub fn is_serializable(request: &TxnRequest) -> bool {
-    operations(request).all(|op| match &op.request {
-        Some(Request::RequestRange(range)) => range.serializable,
-        _ => false,
-    })
+    operations(request).next().is_some()
+        && operations(request).all(|op| match &op.request {
+            Some(Request::RequestRange(range)) => range.serializable,
+            _ => false,
+        })
 }
 
 pub(super) fn operations(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {

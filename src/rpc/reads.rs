@@ -19,6 +19,7 @@ pub enum Read {
     Txn(Caller, TxnRequest),
     RangeStream(Caller),
     MemberList(Caller),
+    Leases(Caller),
     LeaseTimeToLive(Caller, LeaseTimeToLiveRequest),
     /// A TimeToLive call whose granted and remaining seconds have arrived from the leader.
     LeaseKeys(Caller, LeaseTimeToLiveRequest, (i64, i64)),
@@ -36,6 +37,7 @@ impl Read {
             Read::Range(caller, _)
             | Read::Txn(caller, _)
             | Read::MemberList(caller)
+            | Read::Leases(caller)
             | Read::LeaseTimeToLive(caller, _)
             | Read::LeaseKeys(caller, ..)
             | Read::Alarms(caller, _)
@@ -189,6 +191,7 @@ impl Core {
             }
             Read::Txn(caller, request) => return self.serve_txn(connections, caller, request),
             Read::MemberList(caller) => (caller, self.member_list_now()),
+            Read::Leases(caller) => return self.queue_lease_list(connections, caller),
             Read::LeaseTimeToLive(caller, request) => {
                 return self.ask_time_to_live(caller, request);
             }

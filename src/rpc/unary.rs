@@ -184,7 +184,7 @@ impl Core {
             Method::LeaseGrant => self.lease_grant(credentials, caller, message),
             Method::LeaseRevoke => self.lease_revoke(credentials, caller, message),
             Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
-            Method::LeaseLeases => self.lease_leases(connections, caller, message),
+            Method::LeaseLeases => self.lease_leases(caller, message),
             Method::MemberList => self.member_list(caller, message),
             Method::MemberAdd => self.member_add(credentials, caller, message),
             Method::MemberRemove => self.member_remove(credentials, caller, message),

@@ -387,7 +387,7 @@ impl Client {
                 return Ask::Read(self.op(now_us), Read::Range(range), serializable);
             }
             Request::RequestTxn(txn) if ringd::mvcc::is_read_only(&txn) => {
-                let serializable = ringd::mvcc::is_serializable(&txn);
+                let serializable = crate::model::may_be_stale(&txn);
                 return Ask::Read(self.op(now_us), Read::Txn(txn), serializable);
             }
             Request::RequestTxn(txn) => (Method::Txn.path(), txn.encode_to_vec()),

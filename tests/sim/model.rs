@@ -116,6 +116,16 @@ pub fn in_interval(key: &[u8], start: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
+/// Whether a read-only transaction may see an old state. Reads are linearizable unless the client asks otherwise, which
+/// it can do only in a range.
+pub fn may_be_stale(request: &TxnRequest) -> bool {
+    let flags =
+        request.success.iter().chain(&request.failure).map(
+            |op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable),
+        );
+    flags.reduce(|one, other| one && other).unwrap_or(false)
+}
+
 /// Returns the running hash `before`, extended by one key change at revision (`main`, `sub`). For a put, `kv` is the
 /// encoded `mvccpb.KeyValue`. For a deletion, it is the key.
 pub fn digest_change(before: Digest, main: i64, sub: u32, delete: bool, kv: &[u8]) -> Digest {

@@ -268,7 +268,7 @@ fn txns_are_classified_as_read_only_or_serializable() {
     let serializable = || op_range(RangeRequest { serializable: true, ..range("a", "") });
     let linearizable = || op_range(range("a", ""));
     let cases = [
-        (then(vec![]), true, true),
+        (then(vec![]), true, false),
         (branching(vec![], vec![serializable()], vec![serializable()]), true, true),
         (branching(vec![], vec![serializable()], vec![linearizable()]), true, false),
         (then(vec![op_txn(then(vec![serializable()]))]), false, false),

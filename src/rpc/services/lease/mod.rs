@@ -167,17 +167,16 @@ impl Core {
         self.reply(connections, caller, result);
     }
 
-    pub(crate) fn lease_leases(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        message: Bytes,
-    ) -> UnaryResult {
+    pub(crate) fn lease_leases(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let _: LeaseLeasesRequest = attempt!(decode(message));
+        self.read_later(Read::Leases(caller))
+    }
+
+    /// Continues a LeaseLeases call whose read index has been applied.
+    pub(crate) fn queue_lease_list(&mut self, connections: &mut Connections, caller: Caller) {
         if let Some(connection) = self.identified(connections, caller) {
             self.lease.lists.push(connection, caller);
         }
-        UnaryResult::Later
     }
 
     /// Advances the current LeaseLeases call by one step, or begins the next one.
