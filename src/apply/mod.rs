@@ -9,6 +9,7 @@
 //! that index (`commit`). This module knows nothing about Raft, the log or the network.
 
 mod alarm;
+pub(crate) mod attached;
 mod auth;
 mod bump;
 pub(crate) mod checksum;

@@ -176,6 +176,11 @@ impl Decoder {
         self.message.is_none() && self.partial.is_empty() && self.rest.is_empty()
     }
 
+    /// The number of pushed bytes that no call of [`Decoder::next_message`] has seen.
+    pub(crate) fn unread_bytes(&self) -> usize {
+        self.rest.len()
+    }
+
     /// Memory used for buffered input, in bytes.
     pub fn buffered_bytes(&self) -> usize {
         let rest = if self.rest.is_empty() { 0 } else { self.rest_capacity.max(self.rest.len()) };

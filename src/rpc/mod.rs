@@ -371,6 +371,7 @@ impl Server {
         for context in output.lost_reads.drain(..) {
             core.metrics.count(Count::ReadIndexSlow, 1);
             core.reads.mark_lost(context);
+            core.lease.freshness.note_lost(context);
         }
         for context in output.reads.drain(..) {
             core.finish_reads(&mut self.connections, context);

@@ -166,10 +166,12 @@ impl Core {
     /// Requests one read index for all linearizable reads that arrived since the last event-loop iteration.
     pub(crate) fn request_read_index(&mut self) {
         self.reads.ask(|| self.node.read());
+        self.request_read_for_renewals();
     }
 
     /// Serves the batch of reads whose read index has been applied.
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
+        self.lease.freshness.note_applied(context);
         let has_large = connections.kept_requests.bytes() > 0;
         for read in self.reads.reached(context) {
             // From here on, the scheduler counts it. It may wait for window updates, so the socket must be read.

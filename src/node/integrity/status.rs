@@ -37,6 +37,9 @@ pub(crate) struct Status {
     /// For how much longer the member keeps them.
     #[serde(skip_serializing_if = "is_unset")]
     pub recorded_for_ms: u64,
+    /// Whether authentication is enabled.
+    #[serde(skip_serializing_if = "is_unset")]
+    pub has_auth: bool,
 }
 
 fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
@@ -82,6 +85,7 @@ impl Node {
             repeated_times: self.repeated_times(),
             recorded_times: self.recorded_times(),
             recorded_for_ms: self.recorded_for_ms(),
+            has_auth: self.applier.auth.is_enabled(),
         };
         if **self.status() != status {
             self.integrity.statuses.own = Arc::new(Status { number: status.number + 1, ..status });
@@ -91,6 +95,12 @@ impl Node {
     /// The latest status of the member `id`, which may have stopped since.
     pub(in crate::node) fn status_of(&self, id: NodeId) -> Option<&Status> {
         self.integrity.statuses.peers.get(&id).map(|status| &**status)
+    }
+
+    /// Whether authentication is enabled here, or at the leader.
+    pub(crate) fn may_have_auth(&self) -> bool {
+        let leader = || self.raft.leader().and_then(|leader| self.status_of(leader));
+        self.applier.auth.is_enabled() || leader().is_some_and(|status| status.has_auth)
     }
 
     /// The latest status of each peer, even if it has stopped since.

@@ -418,6 +418,10 @@ impl Node {
         if request.from == self.raft.id() {
             return self.complete_lease_request(request.number, response);
         }
+        // A lagging follower must learn that it should have authorized the request.
+        if self.status().has_auth != self.applier.auth.is_enabled() {
+            self.renew_status();
+        }
         let (context, LeaseId(lease)) = (request.number, request.lease);
         let message = match response {
             LeaseResponse::Renewed { ttl_s } => PeerMessage::LeaseRenewed { context, lease, ttl_s },

@@ -3,22 +3,22 @@
 //! The leader handles each renewal, whichever member has the stream. If the lease has expired but is not revoked yet,
 //! the leader waits, so that a client never sees a renewal succeed just before the revocation.
 //!
-//! With auth enabled, a renewal requires permission on each key of its lease. The scheduler charges these checks.
+//! With auth enabled, a renewal requires permission on each key of its lease. The scheduler charges these checks, and
+//! [`super::freshness`] says when they may run.
 
 use std::collections::VecDeque;
-
-use bytes::Bytes;
 
 use prost::encoding::int64;
 use smallvec::SmallVec;
 
+use super::freshness::Batch;
 use crate::grpc::{self, Code};
 use crate::h2::StreamId;
 use crate::lease::LeaseId;
 use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::rpc::encode::{Header, Message, decode};
-use crate::rpc::error::RpcError;
+use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Count;
 use crate::rpc::streaming::SliceStatus;
@@ -31,6 +31,9 @@ pub struct KeepAliveCall {
     ended: bool,
     /// Whether its requests wait for the scheduler.
     pub is_held: bool,
+    /// The lease of a request that is decoded, but not authorized yet.
+    next: Option<LeaseId>,
+    batch: Batch,
 }
 
 struct Renewal {
@@ -40,11 +43,14 @@ struct Renewal {
     /// The header for the keep-alive response. As in etcd, its values are captured before the lease is renewed.
     header: Header,
     ttl_s: Option<i64>,
+    /// Whether it began while authentication seemed to be disabled.
+    is_unchecked: bool,
 }
 
 impl KeepAliveCall {
     pub fn new(decoder: grpc::Decoder) -> KeepAliveCall {
-        KeepAliveCall { decoder, queue: VecDeque::new(), ended: false, is_held: false }
+        let (queue, batch) = (VecDeque::new(), Batch::default());
+        KeepAliveCall { decoder, queue, ended: false, is_held: false, next: None, batch }
     }
 
     /// Records the client's half-close. Returns true if the stream can end at once.
@@ -75,7 +81,9 @@ impl Core {
         {
             return Ok(SliceStatus::Waits);
         }
-        let Some(message) = connection.next_message(stream)? else {
+        let mut result = Ok(false);
+        self.estimate(|core| result = core.decode_renewal(connection, stream));
+        if !result? {
             // All buffered requests are handled, so the client may send again.
             connection.release(stream);
             if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
@@ -83,10 +91,12 @@ impl Core {
             }
             self.conclude_keep_alive(connections, key, Ok(()));
             return Ok(SliceStatus::Finished);
-        };
-        let mut result = Ok(());
-        self.estimate(|core| result = core.renew(connection, stream, message));
-        result?;
+        }
+        let mut result = Ok(false);
+        self.estimate(|core| result = core.renew(connection, stream));
+        if !result? {
+            return Ok(SliceStatus::Waits);
+        }
         // Most renewals arrive alone, and need no second pass.
         let is_last = |call: &Call| matches!(call, Call::KeepAlive(call) if !call.is_held && call.decoder.is_between_messages());
         if connection.calls.get(&stream).is_some_and(is_last) {
@@ -96,29 +106,60 @@ impl Core {
         Ok(SliceStatus::More)
     }
 
-    fn renew(
+    /// Decodes the next request of a stream, unless one waits already. Returns false if there is none.
+    fn decode_renewal(
         &mut self,
         connection: &mut Connection,
         stream: StreamId,
-        message: Bytes,
-    ) -> Result<(), RpcError> {
-        self.metrics.received(Method::LeaseKeepAlive);
-        self.node.applier.store.charge(message.len() as u64);
-        self.note_request(connection, stream, Method::LeaseKeepAlive, &message);
-        let request: LeaseKeepAliveRequest = decode(message)?;
-        self.permit_keep_alive(&connection.credentials(stream), request.id)?;
-        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
-        if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {
-            return Ok(());
+    ) -> Result<bool, RpcError> {
+        let Some(Call::KeepAlive(call)) = connection.calls.get(&stream) else { return Ok(false) };
+        if call.next.is_some() {
+            return Ok(true);
         }
-        let (lease, header) = (LeaseId(request.id), self.current_header());
+        let unread_before = call.decoder.unread_bytes();
+        let message = connection.next_message(stream)?;
+        if let Some(message) = &message {
+            self.metrics.received(Method::LeaseKeepAlive);
+            self.node.applier.store.charge(message.len() as u64);
+            self.note_request(connection, stream, Method::LeaseKeepAlive, message);
+        }
+        let request: Option<LeaseKeepAliveRequest> = message.map(decode).transpose()?;
+        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else {
+            return Ok(false);
+        };
+        call.next = request.map(|it| LeaseId(it.id));
+        let unread = call.decoder.unread_bytes();
+        call.batch = match call.batch.bytes.checked_sub((unread_before - unread).max(1)) {
+            _ if call.next.is_none() || !self.node.may_have_auth() => Batch::default(),
+            Some(bytes) => call.batch.with_bytes(bytes),
+            None => self.begin_renewals(unread),
+        };
+        Ok(call.next.is_some())
+    }
+
+    /// Authorizes the decoded request, and sends it to the leader. Returns false if it must wait.
+    fn renew(&mut self, connection: &mut Connection, stream: StreamId) -> Result<bool, RpcError> {
+        let credentials = &connection.credentials(stream);
+        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else {
+            return Ok(true);
+        };
+        let Some(lease) = call.next else { return Ok(true) };
+        let Some(permitted) = self.authorize_renewal(credentials, lease, call.batch) else {
+            return Ok(false);
+        };
+        call.next = None;
+        permitted?;
+        if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {
+            return Ok(true);
+        }
+        let (header, is_unchecked) = (self.current_header(), call.batch.is_none());
         let number = self.node.renew_lease(lease);
         self.lease.keep_alives.insert(number, StreamKey::new(connection.id, stream));
-        call.queue.push_back(Renewal { number, lease, header, ttl_s: None });
+        call.queue.push_back(Renewal { number, lease, header, ttl_s: None, is_unchecked });
         connection.renewals.set(connection.renewals.bytes() + limits::RENEWAL_BYTES);
         // The node may already have had its part of this turn.
         self.needs_turn = true;
-        Ok(())
+        Ok(true)
     }
 
     /// Records the result of a renewal, and sends all responses that are now ready in request order.
@@ -138,6 +179,9 @@ impl Core {
         let Some(renewal) = call.queue.iter_mut().find(|renewal| renewal.number == number) else {
             return;
         };
+        // The leader's status arrives before its response.
+        let is_stale = renewal.is_unchecked && self.node.may_have_auth();
+        let answer = if is_stale { answer.and(Err(error::AUTH_OLD_REVISION)) } else { answer };
         if answer.as_ref().is_ok_and(|ttl_s| *ttl_s > 0) {
             self.metrics.count(Count::LeaseRenewed, 1);
         }
