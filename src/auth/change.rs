@@ -8,7 +8,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::password;
-use super::permissions::{Permissions, is_valid};
+use super::permissions::is_valid;
 use super::{
     Auth, AuthError, ENABLED, Identity, NAME_BYTES_MAX, REVISION, ROLE, ROOT, Record, Request,
     USER, User,
@@ -182,7 +182,7 @@ impl Auth {
             roles: Vec::new(),
             options: Some(options),
         };
-        self.users.insert(name.clone(), User { stored, permissions: Permissions::default() });
+        self.users.insert(name.clone(), User::new(stored, self.revision + 1));
         self.save_user(&name);
         self.commit();
         tracing::info!(user_name = name, "added a user");

@@ -74,9 +74,16 @@ pub struct Damaged;
 struct User {
     stored: authpb::User,
     permissions: Permissions,
+    /// The auth revisions from which the user has existed, and has had these permissions. They are not stored.
+    added: u64,
+    changed: u64,
 }
 
 impl User {
+    fn new(stored: authpb::User, added: u64) -> User {
+        User { stored, permissions: Permissions::default(), added, changed: added }
+    }
+
     fn has_role(&self, role: &str) -> bool {
         self.stored.roles.iter().any(|name| name == role)
     }
@@ -121,8 +128,7 @@ impl Auth {
             self.revision = u64::from_be_bytes(value.try_into().map_err(|_| Damaged)?);
         } else if let Some(name) = key.strip_prefix(USER) {
             let stored = authpb::User::decode(value).map_err(|_| Damaged)?;
-            let user = User { stored, permissions: Permissions::default() };
-            self.users.insert(text(name)?, user);
+            self.users.insert(text(name)?, User::new(stored, 0));
         } else if let Some(name) = key.strip_prefix(ROLE) {
             let role = authpb::Role::decode(value).map_err(|_| Damaged)?;
             self.roles.insert(text(name)?, role);
@@ -144,10 +150,11 @@ impl Auth {
     pub fn take_tokens(&mut self, former: Auth) {
         self.tokens = former.tokens;
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
+        self.users.values_mut().for_each(|user| user.added = self.revision);
         for (name, then) in &former.users {
-            let now = self.users.get(name);
-            if now.is_none_or(|now| now.stored.password != then.stored.password) {
-                self.tokens.drop_user(name);
+            match self.users.get_mut(name) {
+                Some(now) if now.stored.password == then.stored.password => now.added = then.added,
+                _ => self.tokens.drop_user(name),
             }
         }
         self.tokens.set_enabled(self.is_enabled);
@@ -205,6 +212,20 @@ impl Auth {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether `who` is the same user as at `who.revision`, and may now read a range.
+    pub(crate) fn still_reads(&self, who: &Identity, key: &[u8], range_end: &[u8]) -> bool {
+        let user = self.users.get(&who.user).filter(|user| user.added <= who.revision);
+        let reads = |user: &User| {
+            user.has_role(ROOT) || user.permissions.permit(Right::Read, key, range_end)
+        };
+        !self.is_enabled || user.is_some_and(reads)
+    }
+
+    /// Whether `user` has the permissions that it had at `revision`.
+    pub(crate) fn is_unchanged(&self, user: &str, revision: u64) -> bool {
+        self.users.get(user).is_some_and(|user| user.changed <= revision)
     }
 
     /// Returns the end of the contiguous range starting at `key` on which `who` has `right`; `None` means unbounded.
@@ -267,6 +288,8 @@ impl Auth {
     /// Recomputes a user's cached permissions from their roles.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else { return };
+        // The revision grows after the change.
+        user.changed = self.revision + 1;
         // The root role can be granted without a record, so a role may be missing.
         let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
         let permissions = roles.flat_map(|role| &role.key_permission);

@@ -19,8 +19,8 @@
 //!
 //! A Watch shares steps 1, 2 and 8. In between:
 //!
-//! 1. `services/watch.rs`: `watch_request` registers a watcher with the watch hub of `mvcc`.
-//! 2. `services/watch.rs`: in each event-loop iteration, `feed_watchers` queues the events of new revisions.
+//! 1. `services/watch/`: `watch_request` registers a watcher with the watch hub of `mvcc`.
+//! 2. `services/watch/`: in each event-loop iteration, `feed_watchers` queues the events of new revisions.
 //! 3. `streaming/large_watch.rs`: produces a very large watch response in slices.
 //!
 //! # Other modules
@@ -481,7 +481,7 @@ impl Server {
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
         }
-        deadline
+        deadline.min(core.watch.revocations.retry_ms.unwrap_or(u64::MAX))
     }
 
     /// Handles a peer message. The transport has verified that `from` sent it.

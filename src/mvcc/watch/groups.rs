@@ -44,6 +44,15 @@ impl KeyRange {
         }
     }
 
+    /// The arguments of [`KeyRange::new`].
+    pub(crate) fn bounds(&self) -> (&[u8], &[u8]) {
+        match self {
+            KeyRange::Single(key) => (key, b""),
+            KeyRange::Between(start, end) => (start, end),
+            KeyRange::From(start) => (start, b"\0"),
+        }
+    }
+
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             KeyRange::Single(single) => single.as_ref() == key,

@@ -304,6 +304,11 @@ impl<S: Copy> WatchHub<S> {
         slot
     }
 
+    /// The key and the range end that a watcher's request had.
+    pub(crate) fn keys_of(&self, slot: WatcherSlot) -> Option<(&[u8], &[u8])> {
+        Some(self.groups.get(self.get(slot)?.group).range.bounds())
+    }
+
     pub(crate) fn set_owner(&mut self, slot: WatcherSlot, owner: Owner) {
         self.watchers[slot.index as usize].owner = owner;
     }

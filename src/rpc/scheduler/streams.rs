@@ -247,7 +247,12 @@ impl Core {
         let Some((connection, stream)) = connections.stream(key) else {
             return Ok(SliceStatus::Finished);
         };
-        if connection.has_unread_responses(stream) {
+        let auth = &self.node.applier.auth;
+        let is_unchecked =
+            |call: &Call| matches!(call, Call::Watch(call) if !call.is_checked(auth));
+        if connection.has_unread_responses(stream)
+            || connection.calls.get(&stream).is_some_and(is_unchecked)
+        {
             return Ok(SliceStatus::Waits);
         }
         let Some(message) = connection.next_message(stream)? else {

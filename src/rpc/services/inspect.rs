@@ -6,7 +6,6 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::auth::Identity;
-use crate::mvcc::watch::KeyRange;
 use crate::mvcc::{MvccError, Reader, Revisions, SizeScan};
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::prefix_end;
@@ -234,11 +233,7 @@ impl Core {
             let Some(Call::Watch(call)) = connection.calls.get(&stream) else { return None };
             let client =
                 call.client.as_ref().filter(|it| only.is_none_or(|who| *it.user == *who.user))?;
-            let (key, range_end): (&[u8], &[u8]) = match range {
-                KeyRange::Single(key) => (key, b""),
-                KeyRange::Between(start, end) => (start, end),
-                KeyRange::From(start) => (start, b"\0"),
-            };
+            let (key, range_end) = range.bounds();
             let cut = |key: &[u8]| {
                 Bytes::copy_from_slice(&key[..key.len().min(limits::WATCHER_KEY_BYTES_MAX)])
             };

@@ -102,8 +102,8 @@ pub enum Call {
     Open(OpenCall),
     /// A unary call that waits for its response.
     Waiting(Method),
-    Watch(WatchCall),
-    KeepAlive(KeepAliveCall),
+    Watch(Box<WatchCall>),
+    KeepAlive(Box<KeepAliveCall>),
     RangeStream(Box<RangeStreamCall>),
     Snapshot(Box<BackupCall>),
     LargeRange(Box<LargeRangeCall>),

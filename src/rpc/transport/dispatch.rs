@@ -220,11 +220,11 @@ impl Server {
                         let due_ms = now_ms + self.core.options.progress_interval_ms;
                         let key = StreamKey::new(id, stream);
                         self.core.watch.progress.insert((due_ms, key), ());
-                        Call::Watch(WatchCall::new(call.decoder, due_ms))
+                        Call::Watch(Box::new(WatchCall::new(call.decoder, due_ms)))
                     }
                     Method::LeaseKeepAlive => {
                         connection.start_stream(stream);
-                        Call::KeepAlive(KeepAliveCall::new(call.decoder))
+                        Call::KeepAlive(Box::new(KeepAliveCall::new(call.decoder)))
                     }
                     Method::Reflection | Method::ReflectionAlpha => {
                         connection.start_stream(stream);
@@ -591,7 +591,7 @@ impl Core {
         // Only these calls can have a pending proposal.
         self.has_lost_callers |= matches!(call, Call::Waiting(_) | Call::LockOrElection(_));
         match call {
-            Call::Watch(call) => self.end_watches(key, call),
+            Call::Watch(call) => self.end_watches(key, *call),
             Call::LockOrElection(call) => self.abandon_lock_call(*call),
             // Remove it now: the list is short, and its entries count towards `BACKUPS_MAX`.
             Call::Snapshot(_) => self.maintenance.backups.retain(|other| *other != key),

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use crate::lease::LeaseId;
 use crate::rpc::Core;
-use crate::rpc::access::Credentials;
 use crate::rpc::error::{self, RpcError};
 
 /// The waiting entries are searched at most this often.
@@ -56,6 +55,14 @@ impl Batch {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    Old,
+    /// What it permits is permitted. A denial must wait, because an entry may delete the key that causes it.
+    Permits,
+    New,
+}
+
 impl Core {
     /// Begins a batch for requests that have arrived by now.
     pub(super) fn begin_renewals(&mut self, bytes: usize) -> Batch {
@@ -72,16 +79,14 @@ impl Core {
         }
     }
 
-    /// Returns whether the caller may renew `lease`, or `None` if this member's state may be too old to tell.
-    pub(super) fn authorize_renewal(
-        &mut self,
-        credentials: &Credentials,
-        lease: LeaseId,
-        batch: Batch,
-    ) -> Option<Result<(), RpcError>> {
+    /// Says whether this member's state is new enough to authorize a renewal of `lease`.
+    pub(super) fn state_for(&mut self, lease: LeaseId, batch: Batch) -> Result<State, RpcError> {
         let freshness = &mut self.lease.freshness;
         if batch.read <= freshness.applied {
-            return Some(self.permit_keep_alive(credentials, lease.0));
+            return Ok(State::New);
+        }
+        if self.now_ms >= batch.since_ms + self.options.request_timeout_ms {
+            return Err(self.node.raft().leader().map_or(error::NO_LEADER, |_| error::TIMEOUT));
         }
         if batch.read > freshness.committed.0
             && self.now_ms >= freshness.next_search_ms.max(batch.since_ms + SEARCH_MS)
@@ -92,14 +97,7 @@ impl Core {
             }
         }
         let (read, attached) = &freshness.committed;
-        // A denial waits, because those entries may delete the key that causes it.
-        if batch.read <= *read
-            && !attached.contains(&lease.0)
-            && self.permit_keep_alive(credentials, lease.0).is_ok()
-        {
-            return Some(Ok(()));
-        }
-        let is_late = self.now_ms >= batch.since_ms + self.options.request_timeout_ms;
-        is_late.then(|| Err(self.node.raft().leader().map_or(error::NO_LEADER, |_| error::TIMEOUT)))
+        let may_permit = batch.read <= *read && !attached.contains(&lease.0);
+        Ok(if may_permit { State::Permits } else { State::Old })
     }
 }

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use prost::encoding::int64;
 use smallvec::SmallVec;
 
-use super::freshness::Batch;
+use super::freshness::{Batch, State};
 use crate::grpc::{self, Code};
 use crate::h2::StreamId;
 use crate::lease::LeaseId;
@@ -81,9 +81,7 @@ impl Core {
         {
             return Ok(SliceStatus::Waits);
         }
-        let mut result = Ok(false);
-        self.estimate(|core| result = core.decode_renewal(connection, stream));
-        if !result? {
+        let Some((lease, batch)) = self.next_renewal(connection, stream)? else {
             // All buffered requests are handled, so the client may send again.
             connection.release(stream);
             if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
@@ -91,12 +89,17 @@ impl Core {
             }
             self.conclude_keep_alive(connections, key, Ok(()));
             return Ok(SliceStatus::Finished);
-        }
-        let mut result = Ok(false);
-        self.estimate(|core| result = core.renew(connection, stream));
-        if !result? {
+        };
+        let state = self.state_for(lease, batch)?;
+        if state == State::Old {
             return Ok(SliceStatus::Waits);
         }
+        let mut result = Ok(());
+        self.estimate(|core| result = core.renew(connection, stream, lease));
+        if result.is_err() && state == State::Permits {
+            return Ok(SliceStatus::Waits);
+        }
+        result?;
         // Most renewals arrive alone, and need no second pass.
         let is_last = |call: &Call| matches!(call, Call::KeepAlive(call) if !call.is_held && call.decoder.is_between_messages());
         if connection.calls.get(&stream).is_some_and(is_last) {
@@ -106,26 +109,26 @@ impl Core {
         Ok(SliceStatus::More)
     }
 
-    /// Decodes the next request of a stream, unless one waits already. Returns false if there is none.
-    fn decode_renewal(
+    /// Returns the lease of a stream's next request, and the read that it waits for.
+    fn next_renewal(
         &mut self,
         connection: &mut Connection,
         stream: StreamId,
-    ) -> Result<bool, RpcError> {
-        let Some(Call::KeepAlive(call)) = connection.calls.get(&stream) else { return Ok(false) };
-        if call.next.is_some() {
-            return Ok(true);
+    ) -> Result<Option<(LeaseId, Batch)>, RpcError> {
+        let Some(Call::KeepAlive(call)) = connection.calls.get(&stream) else { return Ok(None) };
+        if let Some(lease) = call.next {
+            return Ok(Some((lease, call.batch)));
         }
         let unread_before = call.decoder.unread_bytes();
         let message = connection.next_message(stream)?;
         if let Some(message) = &message {
             self.metrics.received(Method::LeaseKeepAlive);
-            self.node.applier.store.charge(message.len() as u64);
+            self.scheduler.charge(message.len() as u64);
             self.note_request(connection, stream, Method::LeaseKeepAlive, message);
         }
         let request: Option<LeaseKeepAliveRequest> = message.map(decode).transpose()?;
         let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else {
-            return Ok(false);
+            return Ok(None);
         };
         call.next = request.map(|it| LeaseId(it.id));
         let unread = call.decoder.unread_bytes();
@@ -134,23 +137,21 @@ impl Core {
             Some(bytes) => call.batch.with_bytes(bytes),
             None => self.begin_renewals(unread),
         };
-        Ok(call.next.is_some())
+        Ok(call.next.map(|lease| (lease, call.batch)))
     }
 
-    /// Authorizes the decoded request, and sends it to the leader. Returns false if it must wait.
-    fn renew(&mut self, connection: &mut Connection, stream: StreamId) -> Result<bool, RpcError> {
-        let credentials = &connection.credentials(stream);
-        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else {
-            return Ok(true);
-        };
-        let Some(lease) = call.next else { return Ok(true) };
-        let Some(permitted) = self.authorize_renewal(credentials, lease, call.batch) else {
-            return Ok(false);
-        };
+    /// Authorizes the next request, and sends it to the leader.
+    fn renew(
+        &mut self,
+        connection: &mut Connection,
+        stream: StreamId,
+        lease: LeaseId,
+    ) -> Result<(), RpcError> {
+        self.permit_keep_alive(&connection.credentials(stream), lease.0)?;
+        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
         call.next = None;
-        permitted?;
         if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {
-            return Ok(true);
+            return Ok(());
         }
         let (header, is_unchecked) = (self.current_header(), call.batch.is_none());
         let number = self.node.renew_lease(lease);
@@ -159,7 +160,7 @@ impl Core {
         connection.renewals.set(connection.renewals.bytes() + limits::RENEWAL_BYTES);
         // The node may already have had its part of this turn.
         self.needs_turn = true;
-        Ok(true)
+        Ok(())
     }
 
     /// Records the result of a renewal, and sends all responses that are now ready in request order.

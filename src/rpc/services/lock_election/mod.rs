@@ -15,6 +15,7 @@ pub use search::Searches;
 use bytes::Bytes;
 
 use super::kv::validate::{self, cost};
+use super::watch::Access;
 use crate::apply::envelope::Kind;
 use crate::apply::{ApplyError, Reply};
 use crate::grpc::Code;
@@ -91,6 +92,8 @@ pub struct LockCall {
     header: Header,
     watcher: Option<WatcherSlot>,
     has_waited: bool,
+    /// For an Observe call that has passed its first permission check.
+    access: Option<Access>,
     /// The memory of its names and values. The request, the prefix, the key and the watcher each have the name.
     pub bytes: usize,
 }
@@ -180,6 +183,7 @@ impl Core {
             header: Header::default(),
             watcher: None,
             has_waited: false,
+            access: None,
             bytes,
         };
         let below = |name: &Bytes| Bytes::from([name, &b"/"[..]].concat());
@@ -562,6 +566,9 @@ impl Core {
         if matches!(caller.method, Method::Lock | Method::Campaign) {
             return self.lock_wait_for(connections, caller, search.found().cloned(), revision);
         }
+        if !self.check_observer(connections, StreamKey::new(caller.connection, caller.stream)) {
+            return;
+        }
         let header = self.header(revision);
         match self.found_kv(&search) {
             Err(error) => self.fail_lock_call(connections, caller, error),
@@ -633,6 +640,28 @@ impl Core {
         self.lock_read_later(connections, caller);
     }
 
+    /// Ends an Observe call whose user may no longer read the election, and then returns false.
+    pub(crate) fn check_observer(&mut self, connections: &mut Connections, key: StreamKey) -> bool {
+        let Some((connection, stream)) = connections.stream(key) else { return true };
+        let credentials = &connection.credentials(stream);
+        let Some(Call::LockOrElection(call)) = connection.calls.get_mut(&stream) else {
+            return true;
+        };
+        let Some(access) =
+            call.access.as_mut().filter(|it| !it.is_current(&self.node.applier.auth))
+        else {
+            return true;
+        };
+        self.identify_access(access, credentials);
+        let end = search::below(&call.prefix).range_end;
+        let (is_permitted, caller) =
+            (access.reads(&self.node.applier.auth, &call.prefix, &end), call.caller);
+        if !is_permitted {
+            self.end_observing(connections, caller, Err(error::PERMISSION_DENIED));
+        }
+        is_permitted
+    }
+
     /// Ends an Observe stream.
     fn end_observing(
         &mut self,
@@ -660,6 +689,7 @@ impl Core {
         woken: Vec<LockEvents>,
     ) {
         for LockEvents { to, revision, events } in woken {
+            self.check_observer(connections, to.stream);
             let Some((connection, stream)) = connections.stream(to.stream) else { continue };
             let Some(Call::LockOrElection(call)) = connection.calls.get_mut(&stream) else {
                 continue;
@@ -733,6 +763,10 @@ impl Core {
     /// delete the key that the call wrote, so that the key does not block later waiters.
     pub(crate) fn abandon_lock_call(&mut self, call: LockCall) {
         self.locks.count -= 1;
+        if call.access.is_some() {
+            let key = StreamKey::new(call.caller.connection, call.caller.stream);
+            self.watch.revocations.streams.remove(&key);
+        }
         if let Some(slot) = call.watcher {
             self.watch.hub.cancel(slot);
         }

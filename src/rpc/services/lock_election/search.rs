@@ -9,9 +9,10 @@ use crate::mvcc::{Chunk, MvccError, RangeStream, Revisions};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::error::RpcError;
+use crate::rpc::method::Method;
 use crate::rpc::scheduler::Class;
 use crate::rpc::scheduler::tasks::TaskQueue;
-use crate::rpc::transport::connection::{Caller, Connections};
+use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::ReadView;
 
@@ -108,14 +109,25 @@ impl Core {
     /// Starts scanning the keys of a call's lock or election, to find the waiter just ahead of the call, or the leader.
     /// The call continues in `lock_search_done`.
     pub(super) fn start_lock_search(&mut self, connections: &mut Connections, caller: Caller) {
-        let begun =
-            with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
-        let Some((wanted, prefix)) = begun else { return };
-        // The search reads the store directly, so it needs the permission check of a Range.
-        let credentials = &self.credentials(connections, caller);
-        let permitted = self.permit_range(credentials, &below(&prefix));
-        if let Err(error) = permitted {
-            return self.fail_lock_call(connections, caller, error);
+        let begun = with_lock_call(connections, caller, |call| {
+            (call.wanted(), call.prefix.clone(), call.access.is_some())
+        });
+        let Some((wanted, prefix, is_observing)) = begun else { return };
+        // An Observe call outlives its token, so later searches are checked at their end, by the name of its user.
+        if !is_observing {
+            // The search reads the store directly, so it needs the permission check of a Range.
+            let credentials = &self.credentials(connections, caller);
+            if let Err(error) = self.permit_range(credentials, &below(&prefix)) {
+                return self.fail_lock_call(connections, caller, error);
+            }
+            if caller.method == Method::Observe {
+                let access = self.granted_access(credentials);
+                with_lock_call(connections, caller, |call| call.access = Some(access));
+                self.watch
+                    .revocations
+                    .streams
+                    .insert(StreamKey::new(caller.connection, caller.stream));
+            }
         }
         if self.has_room(Class::Scan) {
             let (mut search, mut done) = (self.search(wanted, &prefix), Ok(false));

@@ -3,6 +3,10 @@
 //! [`Core::watch_request`] creates and cancels watchers. In each event-loop iteration, [`Core::feed_watchers`] lets the
 //! hub match new revisions against the watchers, and [`StreamSink`] queues the events on their streams.
 
+mod revocation;
+
+pub use revocation::Access;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::IntoValues;
@@ -15,6 +19,7 @@ use rustc_hash::FxBuildHasher;
 
 use super::lock_election::{self, LockEvents};
 use crate::apply::Applier;
+use crate::auth::Auth;
 use crate::grpc;
 use crate::h2::StreamId;
 use crate::mvcc::MvccError;
@@ -74,6 +79,7 @@ pub struct WatchCall {
     /// The client and its rows in the statistics, once it has sent a request.
     pub client: Option<Rc<Client>>,
     pub tag: Tag,
+    access: Access,
 }
 
 struct Watching {
@@ -97,7 +103,14 @@ impl WatchCall {
             long: None,
             client: None,
             tag,
+            access: Access::default(),
         }
+    }
+
+    /// Whether its user may still read all that it watches, as far as is known without a check.
+    #[inline]
+    pub fn is_checked(&self, auth: &Auth) -> bool {
+        self.watchers.is_empty() || self.access.is_current(auth)
     }
 
     /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
@@ -175,6 +188,7 @@ pub(crate) struct Service {
     backlogs: Backlogs,
     /// The watchers of ended streams that are not cancelled yet.
     ended: Vec<IntoValues<i64, Watching>>,
+    pub revocations: revocation::Revocations,
 }
 
 impl Service {
@@ -185,6 +199,7 @@ impl Service {
             is_behind: false,
             backlogs: Backlogs::new(),
             ended: Vec::new(),
+            revocations: Default::default(),
         }
     }
 }
@@ -289,7 +304,7 @@ impl Core {
             return refused(COMPACTED);
         }
         let key = watch_key(create.key);
-        // As in etcd, permissions are checked only here, and a denial does not end the stream.
+        // As in etcd, a denial does not end the stream.
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
             return refusal(watch_reason(&denied).into());
         }
@@ -305,6 +320,11 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
+        // The earlier watchers are checked, or this request would have waited.
+        call.access = self.granted_access(credentials);
+        if call.watchers.is_empty() {
+            self.watch.revocations.streams.insert(stream);
+        }
         let slot = self.watch.hub.create(
             NewWatcher {
                 stream,
@@ -336,6 +356,7 @@ impl Core {
         connections: &mut Connections,
     ) -> Result<(), Corruption> {
         self.cancel_ended_watchers(CANCELS_PER_TURN);
+        self.needs_turn |= self.revoke_streams(connections);
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =
@@ -344,6 +365,7 @@ impl Core {
         let has_read = read.is_some();
         let mut sink = StreamSink {
             connections,
+            auth: &self.node.applier.auth,
             header: self.current_header(),
             woken: Vec::new(),
             sent: 0,
@@ -457,6 +479,7 @@ impl Core {
     /// Cancels the watchers of a stream that has ended, or leaves them to the next turns.
     pub(crate) fn end_watches(&mut self, key: StreamKey, call: WatchCall) {
         self.watch.progress.remove(&(call.due_ms, key));
+        self.watch.revocations.streams.remove(&key);
         self.watch.ended.push(call.watchers.into_values());
         self.cancel_ended_watchers(1);
     }
@@ -483,6 +506,7 @@ impl Core {
 /// Receives the events that were matched to watchers, and queues them as responses on the watchers' streams.
 struct StreamSink<'a> {
     connections: &'a mut Connections,
+    auth: &'a Auth,
     header: Header,
     /// Events for the internal watchers of lock and election calls.
     woken: Vec<LockEvents>,
@@ -532,7 +556,7 @@ impl StreamSink<'_> {
 impl Sink<StreamKey> for StreamSink<'_> {
     fn ready(&mut self, stream: StreamKey) -> bool {
         let Some((connection, stream)) = self.connections.stream(stream) else { return false };
-        let is_free = |call: &Call| !matches!(call, Call::Watch(call) if call.long.is_some());
+        let is_free = |call: &Call| !matches!(call, Call::Watch(call) if call.long.is_some() || !call.is_checked(self.auth));
         // Nothing is queued for a stream that is not ready. Its watchers become unsynced, and catch up from the
         // history.
         connection.free_capacity(stream) > 0 && connection.calls.get(&stream).is_some_and(is_free)

@@ -1,0 +1,179 @@
+//! Ends the watchers and Observe calls of users who have lost the permission, or were deleted.
+//!
+//! After each change of users or roles, a pass checks all streams in bounded steps. A stream that the change may concern
+//! gets no event until it is checked. The check uses the name of the stream's user, because its token may have expired.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use super::{Control, WatchCall};
+use crate::auth::{Auth, Identity};
+use crate::h2::StreamId;
+use crate::rpc::Core;
+use crate::rpc::access::{Credentials, watch_reason};
+use crate::rpc::error;
+use crate::rpc::method::Method;
+use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
+
+/// The number of streams and watchers that one turn checks. Cancelling that many takes about 2 ms.
+const CHECKS_PER_TURN: usize = 2_000;
+/// Keys of this length count as one more check.
+const CHECK_BYTES: usize = 4 << 10;
+/// A stream in the middle of a large response is tried again after this time.
+const RETRY_MS: u64 = 100;
+
+/// Who reads a stream, and when that was last permitted.
+#[derive(Default)]
+pub struct Access {
+    /// `None` if the stream began without authentication.
+    who: Option<Box<Identity>>,
+    /// The [`Core::auth_revision`] of the last complete check.
+    checked: u64,
+    /// The revision at which an unfinished check began, and its next watch ID.
+    rest: Option<(u64, i64)>,
+}
+
+impl Access {
+    /// Whether the last check still holds.
+    #[inline]
+    pub fn is_current(&self, auth: &Auth) -> bool {
+        !auth.is_enabled()
+            || self.checked == auth.revision()
+            || self.who.as_ref().is_some_and(|who| auth.is_unchanged(&who.user, self.checked))
+    }
+
+    pub fn reads(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> bool {
+        !auth.is_enabled()
+            || self.who.as_ref().is_some_and(|who| auth.still_reads(who, key, range_end))
+    }
+}
+
+/// The passes over all streams.
+#[derive(Default)]
+pub struct Revocations {
+    pub streams: BTreeSet<StreamKey>,
+    /// The [`Core::auth_revision`] at the beginning of the last pass.
+    revision: u64,
+    /// The last stream that an unfinished pass has checked, if any.
+    pass: Option<Option<StreamKey>>,
+    /// When the streams that the last pass has skipped are tried again.
+    pub retry_ms: Option<u64>,
+}
+
+impl Core {
+    /// The access of a stream whose caller has just passed a permission check.
+    pub(crate) fn granted_access(&mut self, credentials: &Credentials) -> Access {
+        let checked = self.auth_revision();
+        let who = self.identity(credentials).ok().flatten();
+        Access {
+            who: who.map(|who| Box::new(Identity { revision: checked, ..who })),
+            checked,
+            rest: None,
+        }
+    }
+
+    /// Finds the user of a stream that began before authentication was enabled. It may have a certificate.
+    pub(crate) fn identify_access(&mut self, access: &mut Access, credentials: &Credentials) {
+        if access.who.is_none() {
+            access.who = self.granted_access(credentials).who;
+        }
+    }
+
+    /// Continues the check of all streams. Returns true if another turn must follow at once.
+    pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
+        let (revision, now_ms) = (self.auth_revision(), self.now_ms);
+        let state = &mut self.watch.revocations;
+        let is_due = state.revision != revision || state.retry_ms.is_some_and(|at| at <= now_ms);
+        let mut last = match state.pass {
+            Some(last) => last,
+            None if is_due => {
+                (state.revision, state.retry_ms) = (revision, None);
+                None
+            }
+            None => return false,
+        };
+        let mut checks = CHECKS_PER_TURN;
+        self.watch.revocations.pass = loop {
+            let after = (last.map_or(Unbounded, Excluded), Unbounded);
+            let Some(&key) = self.watch.revocations.streams.range(after).next() else { break None };
+            if checks == 0 || !self.check_stream(connections, key, &mut checks) {
+                break Some(last);
+            }
+            (last, checks) = (Some(key), checks.saturating_sub(1));
+        };
+        // Also after the end of the pass: requests may wait for it, and users may have changed since its beginning.
+        true
+    }
+
+    /// Returns false if the stream needs more than `checks`.
+    fn check_stream(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+        checks: &mut usize,
+    ) -> bool {
+        let Some((connection, stream)) = connections.stream(key) else { return true };
+        match connection.calls.get_mut(&stream) {
+            Some(Call::Watch(call)) if call.access.is_current(&self.node.applier.auth) => {
+                call.access.rest = None;
+                true
+            }
+            // No message can be sent in the middle of that response, whose events are older than the change.
+            Some(Call::Watch(call)) if call.long.is_some() => {
+                self.watch.revocations.retry_ms = Some(self.now_ms + RETRY_MS);
+                true
+            }
+            Some(Call::Watch(_)) => connections
+                .touch_stream(key)
+                .is_none_or(|(connection, stream)| self.check_watchers(connection, stream, checks)),
+            _ => {
+                self.check_observer(connections, key);
+                true
+            }
+        }
+    }
+
+    /// Cancels the watchers that the stream's user may not read. Returns false if that needs more than `checks`.
+    fn check_watchers(
+        &mut self,
+        connection: &mut Connection,
+        stream: StreamId,
+        checks: &mut usize,
+    ) -> bool {
+        let credentials = &connection.credentials(stream);
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return true };
+        let WatchCall { access, watchers, bytes, .. } = &mut **call;
+        self.identify_access(access, credentials);
+        let (revision, from) = access.rest.take().unwrap_or((self.auth_revision(), i64::MIN));
+        let mut denied = Vec::new();
+        for (id, watching) in watchers.range(from..) {
+            if *checks == 0 {
+                access.rest = Some((revision, *id));
+                break;
+            }
+            *checks = checks.saturating_sub(1 + watching.bytes as usize / CHECK_BYTES);
+            if let Some((key, end)) = watching.slot.and_then(|slot| self.watch.hub.keys_of(slot))
+                && !access.reads(&self.node.applier.auth, key, end)
+            {
+                denied.push(*id);
+            }
+        }
+        let is_done = access.rest.is_none();
+        if is_done {
+            access.checked = revision;
+        }
+        for watching in denied.iter().filter_map(|id| watchers.remove(id)) {
+            *bytes -= watching.bytes as usize;
+            connection.key_bytes -= watching.bytes as usize;
+            watching.slot.into_iter().for_each(|slot| self.watch.hub.cancel(slot));
+        }
+        let header = self.current_header();
+        for watch_id in denied {
+            let cancel_reason = watch_reason(&error::PERMISSION_DENIED).into();
+            let control = Control { watch_id, canceled: true, cancel_reason, ..Control::default() };
+            self.metrics.sent(Method::Watch, 1);
+            connection.send_message(stream, control.message(&header));
+        }
+        is_done
+    }
+}
