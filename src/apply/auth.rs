@@ -137,10 +137,16 @@ impl Applier {
     pub(super) fn apply_auth(
         &mut self,
         request: &auth::Request,
+        entry: &[u8],
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
         let before = self.auth.visited();
-        let result = self.auth.apply(request, self.applied_index, now_ms);
+        let result = match request {
+            auth::Request::RoleGrantPermission(grant) if envelope::is_exact_grant(entry) => {
+                self.auth.grant_exactly(grant).map(|()| Vec::new())
+            }
+            _ => self.auth.apply(request, self.applied_index, now_ms),
+        };
         let bytes = result.as_ref().map_or(0, Vec::len) as u64;
         self.store.charge((self.auth.visited() - before) * VISIT_COST + bytes * ENCODED_BYTE_COST);
         // `Auth` changes only its memory. Storing its records here puts them into the transaction of the applied index.

@@ -85,6 +85,8 @@ pub(super) const START_FIELD: u32 = 2010;
 pub(super) const SETTLED_FIELD: u32 = 2011;
 /// The field of an entry that says whether the backup is encrypted (`apply::encryption`).
 pub(super) const ENCRYPTION_FIELD: u32 = 2012;
+/// The field of a grant that replaces every permission with its range. etcd would ignore it.
+const EXACT_GRANT_FIELD: u32 = 2013;
 /// Number of the protobuf field that tells why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;
@@ -193,6 +195,14 @@ pub(crate) fn changes_data(entry: &[u8]) -> bool {
 
 pub(crate) fn is_alarm(entry: &[u8]) -> bool {
     request_of(entry, Kind::Alarm).is_some()
+}
+
+pub(crate) fn mark_exact_grant(entry: &mut Vec<u8>) {
+    prost::encoding::bytes::encode(EXACT_GRANT_FIELD, &Vec::new(), entry);
+}
+
+pub(super) fn is_exact_grant(entry: &[u8]) -> bool {
+    field_of(entry, EXACT_GRANT_FIELD).is_some()
 }
 
 /// Why a member has made a request of its own.

@@ -536,7 +536,7 @@ impl Applier {
                 }
                 self.set_member_attributes(request)
             }
-            Request::Auth(request) => self.apply_auth(request, now_ms),
+            Request::Auth(request) => self.apply_auth(request, entry, now_ms),
             Request::Downgrade(request) => self.set_downgrade(request),
             Request::ClusterVersion(request) => self.set_cluster_version(&request.ver),
             Request::LeaseCheckpoint(request) => self.lease_checkpoint(request),

@@ -334,7 +334,7 @@ impl Auth {
         }
         let role = self.roles.get_mut(&request.name).ok_or(AuthError::RoleNotFound)?;
         let granted = &mut role.key_permission;
-        // As in etcd, only the first permission with this start key is compared, so the same range can be listed twice.
+        // As in etcd, only the first permission with this start key is compared. See `Auth::grant_exactly`.
         let at = granted.partition_point(|permission| permission.key < given.key);
         match granted.get_mut(at) {
             Some(same) if same.key == given.key && same.range_end == given.range_end => {
@@ -350,10 +350,47 @@ impl Auth {
                 granted.sort_by(|one, other| one.key.cmp(&other.key));
             }
         }
-        self.save_role(&request.name);
-        self.commit();
-        tracing::info!(role_name = request.name, "granted/updated a permission to a role");
+        self.save_grant(&request.name);
         Ok(())
+    }
+
+    /// Applies a grant so that its range is listed once. etcd can keep the earlier type too, and with it its rights.
+    pub(crate) fn grant_exactly(
+        &mut self,
+        request: &AuthRoleGrantPermissionRequest,
+    ) -> Result<(), AuthError> {
+        if let (Some(role), Some(given)) = (self.roles.get_mut(&request.name), &request.perm)
+            && is_valid(&given.key, &given.range_end)
+            && let Some(first) = role.key_permission.iter().position(|it| is_same_range(it, given))
+        {
+            let mut later = role.key_permission.split_off(first + 1);
+            later.retain(|it| !is_same_range(it, given));
+            role.key_permission[first].perm_type = given.perm_type;
+            role.key_permission.append(&mut later);
+            self.save_grant(&request.name);
+            return Ok(());
+        }
+        self.grant_permission(request)
+    }
+
+    /// Whether etcd's way to apply a grant would keep another type for its range.
+    pub(crate) fn keeps_other_type(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
+        self.roles.get(&request.name).zip(request.perm.as_ref()).is_some_and(|(role, given)| {
+            let mut later = role.key_permission.iter().filter(|it| it.key == given.key).skip(1);
+            later.any(|it| it.range_end == given.range_end && it.perm_type != given.perm_type)
+        })
+    }
+
+    /// Whether a role has two permissions that begin at the same key. Only then can [`Auth::grant_exactly`] differ.
+    pub(crate) fn has_shared_keys(&self) -> bool {
+        let mut pairs = self.roles.values().flat_map(|role| role.key_permission.windows(2));
+        pairs.any(|pair| pair[0].key == pair[1].key)
+    }
+
+    fn save_grant(&mut self, role: &str) {
+        self.save_role(role);
+        self.commit();
+        tracing::info!(role_name = role, "granted/updated a permission to a role");
     }
 
     fn revoke_permission(
@@ -403,6 +440,10 @@ impl Auth {
         let value = Some(self.revision.to_be_bytes().to_vec());
         self.records.push(Record { key: REVISION.to_vec(), value });
     }
+}
+
+fn is_same_range(one: &authpb::Permission, other: &authpb::Permission) -> bool {
+    one.key == other.key && one.range_end == other.range_end
 }
 
 fn check_name(name: &str) -> Result<(), AuthError> {

@@ -28,6 +28,8 @@ pub(in crate::node) struct Levels {
     leader: Option<NodeId>,
     /// The highest cluster feature level that each peer supports, and the time in ms at which the peer announced it.
     supported: BTreeMap<NodeId, (u16, u64)>,
+    /// Whether the roles need exact grants, and the auth revision at which that was examined.
+    needs_exact_grants: (bool, u64),
 }
 
 impl Node {
@@ -55,15 +57,31 @@ impl Node {
         self.background.checks.levels.supported.remove(&id);
     }
 
-    /// The highest cluster feature level that this member asks for. Without compression, the level of compression would
-    /// bring nothing, and would end the way back to release 0.2.0.
+    /// Whether all members will apply a grant that replaces every permission with its range. An etcd member can join at
+    /// any level.
+    pub(crate) fn grants_exactly(&self) -> bool {
+        self.applier.level >= version::EXACT_GRANTS && !self.may_have_etcd_members()
+    }
+
+    /// The highest cluster feature level that this member asks for. Without compression, higher levels would end the way
+    /// back to release 0.2.0, and bring nothing unless the roles need exact grants.
     fn wanted_level(&self) -> u16 {
-        let useful =
-            if self.log.compression.is_enabled() { u16::MAX } else { version::UNCOMPRESSED };
+        let is_useful =
+            self.log.compression.is_enabled() || self.background.checks.levels.needs_exact_grants.0;
+        let useful = if is_useful { u16::MAX } else { version::UNCOMPRESSED };
         self.applier.options().level_max.min(useful)
     }
 
     pub(in crate::node) fn check_level(&mut self) {
+        let (auth, levels) = (&self.applier.auth, &mut self.background.checks.levels);
+        let (was_needed, revision) = levels.needs_exact_grants;
+        if !was_needed && revision != auth.revision() && self.applier.level < version::EXACT_GRANTS
+        {
+            levels.needs_exact_grants = (auth.has_shared_keys(), auth.revision());
+            if levels.needs_exact_grants.0 {
+                levels.next_ms = self.now_ms;
+            }
+        }
         let (leader, level) = (self.raft.leader(), self.wanted_level());
         let levels = &mut self.background.checks.levels;
         let is_due = levels.next_ms <= self.now_ms || levels.leader != leader;

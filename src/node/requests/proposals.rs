@@ -326,8 +326,11 @@ impl Node {
         if entry.len() > self.options.request_bytes_max {
             return Err(ProposeError::TooLarge);
         }
+        // Mark after the size check, so that the extra fields do not count against the client's limit.
+        if kind == crate::auth::Kind::RoleGrantPermission as u32 && self.grants_exactly() {
+            envelope::mark_exact_grant(&mut entry);
+        }
         let mut entry = entry.into();
-        // Mark after the size check, so that the extra field does not count against the client's limit.
         self.omitted_by_etcd().mark(&mut entry);
         self.submit(id, EntryKind::Normal, entry)?;
         // `submit` may already have failed the proposal, and then nothing would release these bytes.

@@ -26,6 +26,7 @@ use crate::rpc::traffic::client::hash_of_user;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
+use crate::version;
 
 /// The user name and password of an Authenticate call.
 pub struct Login {
@@ -213,10 +214,34 @@ impl Core {
         kind: Kind,
         message: Bytes,
     ) -> UnaryResult {
-        if auth::Request::decode(kind as u32, message.clone()).is_err() {
+        let Ok(Some(request)) = auth::Request::decode(kind as u32, message.clone()) else {
             return error::MALFORMED_MESSAGE.into();
+        };
+        if let Err(error) = self.check_grant(&request) {
+            // Only an administrator may learn something about the roles.
+            attempt!(self.admit_request(credentials, &request));
+            return error.into();
         }
         self.propose_auth(credentials, caller, kind, &message)
+    }
+
+    fn check_grant(&self, request: &auth::Request) -> Result<(), RpcError> {
+        let auth = &self.node.applier.auth;
+        if let auth::Request::RoleGrantPermission(grant) = request
+            && !self.node.grants_exactly()
+            && auth.keeps_other_type(grant)
+        {
+            if self.node.applier.level >= version::EXACT_GRANTS && self.node.etcd_members() == 0 {
+                // A member that has not been heard of may run etcd.
+                return Err(error::UNHEALTHY);
+            }
+            tracing::warn!(
+                role_name = grant.name,
+                "with members of etcd or of an earlier release, this grant also keeps the former \
+                 permission on its range; revoke the permission, and grant it again"
+            );
+        }
+        Ok(())
     }
 
     fn propose_auth(

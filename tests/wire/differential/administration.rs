@@ -31,7 +31,16 @@ pub fn text(rng: &mut Random, from: &[&str]) -> String {
     if rng.index(20) == 0 { String::new() } else { rng.pick(from).to_owned() }
 }
 
-pub fn administration(rng: &mut Random) -> Request {
+pub fn administration(rng: &mut Random) -> Vec<Request> {
+    let request = any_request(rng);
+    let before = match &request {
+        Request::RoleGrantPermission(grant) => super::intended::revocation_before(grant),
+        _ => None,
+    };
+    before.map(Request::RoleRevokePermission).into_iter().chain([request]).collect()
+}
+
+fn any_request(rng: &mut Random) -> Request {
     let (name, role) = (text(rng, USERS), text(rng, ROLES));
     let (key, range_end) = rng.pick(RANGES);
     let (key, range_end) = (Bytes::from_static(key), Bytes::from_static(range_end));

@@ -237,11 +237,11 @@ impl Generator {
             13 => self.lock_or_election(),
             14 => self.members(),
             15 => {
-                let request = administration(&mut self.rng);
+                let requests = administration(&mut self.rng);
                 // With this grant, a later AuthEnable would succeed. Auth is covered by the run in `permissions.rs`.
-                let is_roots = matches!(&request, Request::UserGrantRole(grant)
+                let is_roots = matches!(&requests[0], Request::UserGrantRole(grant)
                     if grant.user == "root" && grant.role == "root");
-                if is_roots { Vec::new() } else { one(request) }
+                if is_roots { Vec::new() } else { requests.into_iter().flat_map(one).collect() }
             }
             16 => one(self.maintenance(world)),
             // LeaseKeepAlive is a streaming RPC. For a lease that outlives the run, it only changes the expiry order.

@@ -3,7 +3,6 @@
 //! Each function changes a request into the nearest one that etcd answers correctly, or corrects etcd's response. The
 //! simulator's model checks the original requests.
 
-use ringd::proto::authpb::Permission;
 use ringd::proto::etcdserverpb as pb;
 use ringd::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
@@ -21,8 +20,12 @@ pub fn drop_leases(request: &pb::RangeRequest, response: &mut pb::RangeResponse)
     }
 }
 
-/// Whether etcd would list the range of `grant` twice. It looks only at the first of `granted` with the same key.
-pub fn is_listed_twice(granted: &[Permission], grant: &Permission) -> bool {
-    let mut later = granted.iter().filter(|it| it.key == grant.key).skip(1);
-    later.any(|it| it.range_end == grant.range_end)
+/// Returns the revocation that must precede `grant`, or etcd could keep the former permission on its range too.
+pub fn revocation_before(
+    grant: &pb::AuthRoleGrantPermissionRequest,
+) -> Option<pb::AuthRoleRevokePermissionRequest> {
+    // Among the generated ranges, only these share their key with another one.
+    let perm = grant.perm.clone().filter(|it| it.key == "a" || it.key == "\0")?;
+    let (role, key, range_end) = (grant.name.clone(), perm.key, perm.range_end);
+    Some(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
 }

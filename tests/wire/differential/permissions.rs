@@ -62,9 +62,9 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
     pair.without_auth(Some("root"), Vec::new()).await?;
     while pair.tally.requests < SEQUENCE_REQUESTS {
         if rng.percent(6) {
-            let request = administration(&mut rng);
+            let requests = administration(&mut rng);
             let user = if rng.percent(80) { Some("root") } else { user(&mut rng) };
-            pair.ask(user, request).await?;
+            pair.take(user, Step::Calls(requests)).await?;
             continue;
         }
         if rng.percent(4) {
@@ -73,9 +73,9 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
         }
         if rng.index(400) == 0 {
             let user = if rng.percent(80) { Some("root") } else { user(&mut rng) };
-            let meanwhile = (0..rng.index(5)).map(|_| match rng.index(3) {
-                0 => Request::AuthStatus(pb::AuthStatusRequest {}),
-                1 => Request::UserList(pb::AuthUserListRequest {}),
+            let meanwhile = (0..rng.index(5)).flat_map(|_| match rng.index(3) {
+                0 => vec![Request::AuthStatus(pb::AuthStatusRequest {})],
+                1 => vec![Request::UserList(pb::AuthUserListRequest {})],
                 _ => administration(&mut rng),
             });
             pair.without_auth(user, meanwhile.collect()).await?;
