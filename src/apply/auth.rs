@@ -143,7 +143,11 @@ impl Applier {
         let before = self.auth.visited();
         let result = match request {
             auth::Request::RoleGrantPermission(grant) if envelope::is_exact_grant(entry) => {
-                self.auth.grant_exactly(grant).map(|()| Vec::new())
+                // The proposer has checked the size, but perhaps with an old state.
+                match self.auth.would_be_too_large(request) {
+                    true => Err(auth::AuthError::NameTooLong),
+                    false => self.auth.grant_exactly(grant).map(|()| Vec::new()),
+                }
             }
             _ => self.auth.apply(request, self.applied_index, now_ms),
         };

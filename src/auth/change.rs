@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
+use super::limits::RECORD_BYTES_MAX;
 use super::password;
 use super::permissions::is_valid;
 use super::{
@@ -371,6 +372,27 @@ impl Auth {
             return Ok(());
         }
         self.grant_permission(request)
+    }
+
+    /// Whether a request would make a role or a user too large.
+    pub(crate) fn would_be_too_large(&self, request: &Request) -> bool {
+        let bytes = match request {
+            Request::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+                name,
+                perm: Some(given),
+            }) => {
+                let role = self.roles.get(name);
+                // A permission can always be lowered.
+                role.filter(|role| !role.key_permission.iter().any(|it| is_same_range(it, given)))
+                    .map(|role| role.encoded_len() + given.encoded_len())
+            }
+            Request::UserGrantRole(grant) => {
+                let user = self.users.get(&grant.user).filter(|user| !user.has_role(&grant.role));
+                user.map(|user| user.stored.encoded_len() + grant.role.len())
+            }
+            _ => None,
+        };
+        bytes.is_some_and(|bytes| bytes > RECORD_BYTES_MAX)
     }
 
     /// Whether etcd's way to apply a grant would keep another type for its range.

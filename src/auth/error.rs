@@ -41,7 +41,7 @@ pub enum AuthError {
     InvalidManagement,
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
-    /// A user or role name is longer than `NAME_BYTES_MAX`. etcd has no such error: it crashes when a name exceeds its
+    /// A user or role name is longer than `NAME_BYTES_MAX`, or a role is too large. etcd has no such error: it crashes when a name exceeds its
     /// store's key limit.
     #[error("auth: name is too long")]
     NameTooLong,

@@ -4,6 +4,9 @@
 /// of 32 KiB.
 pub const NAME_BYTES_MAX: usize = 3_900;
 
+/// Maximum size of a role or a user. Each change writes the whole record, and the store accepts none of 1 GiB.
+pub const RECORD_BYTES_MAX: usize = 16 << 20;
+
 /// Maximum number of simple tokens. Beyond it, the token closest to expiry is evicted. Rarely reached: each token costs
 /// a password check of at least a few milliseconds, and lives for five minutes.
 pub const TOKENS_MAX: usize = 100_000;

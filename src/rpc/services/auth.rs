@@ -227,6 +227,9 @@ impl Core {
 
     fn check_grant(&self, request: &auth::Request) -> Result<(), RpcError> {
         let auth = &self.node.applier.auth;
+        if auth.would_be_too_large(request) {
+            return Err(error::REQUEST_TOO_LARGE);
+        }
         if let auth::Request::RoleGrantPermission(grant) = request
             && !self.node.grants_exactly()
             && auth.keeps_other_type(grant)
