@@ -30,6 +30,7 @@ pub struct Extensions {
     pub statistics: bool,
     pub(crate) audit: Option<Audit>,
     pub(crate) memory_limit_bytes: Option<u64>,
+    pub(crate) early_progress: bool,
 }
 
 /// The settings of the audit log.
@@ -62,6 +63,7 @@ impl Default for Extensions {
             statistics: true,
             audit: None,
             memory_limit_bytes: None,
+            early_progress: true,
         }
     }
 }
@@ -81,6 +83,7 @@ impl Extensions {
             statistics: settings.bool("ringd-statistics"),
             audit: audit(settings)?,
             memory_limit_bytes: memory_limit_bytes(settings)?,
+            early_progress: settings.bool("ringd-early-progress"),
         })
     }
 }

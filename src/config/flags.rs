@@ -596,6 +596,13 @@ pub const FLAGS: &[Flag] = {
             "Time limit for the answer to such a ping. After that the connection is closed.",
         ),
         supported(
+            "ringd-early-progress",
+            Bool,
+            "true",
+            Limits,
+            "Send watch progress to Kubernetes API servers as soon as they need it for a consistent read.",
+        ),
+        supported(
             "ringd-memory-limit-bytes",
             Uint,
             "0",

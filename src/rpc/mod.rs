@@ -275,6 +275,11 @@ impl Server {
         self.core.statistics = Some(Box::new(Statistics::new(self.core.now_ms)));
     }
 
+    /// Sends progress notifications only when they are asked for.
+    pub(crate) fn disable_early_progress(&mut self) {
+        self.core.watch.early.is_off = true;
+    }
+
     /// Logs the largest prefixes whenever NOSPACE is raised. The driver must run read jobs.
     pub(crate) fn explain_no_space(&mut self) {
         self.core.inspect.had_no_space = Some(false);
@@ -480,6 +485,9 @@ impl Server {
         }
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
+        }
+        if !core.watch.early.is_idle() {
+            deadline = deadline.min(now_ms + 1);
         }
         deadline.min(core.watch.revocations.retry_ms.unwrap_or(u64::MAX))
     }

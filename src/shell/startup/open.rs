@@ -144,6 +144,9 @@ pub fn server(
     if extensions.statistics {
         server.keep_statistics();
     }
+    if !extensions.early_progress {
+        server.disable_early_progress();
+    }
     server.explain_no_space();
     Ok((server, peers, serving))
 }

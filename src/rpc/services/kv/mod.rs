@@ -164,6 +164,9 @@ impl Core {
         // If the response does not fit now, it is streamed as fast as the client reads.
         let result = self.range_up_to(request, connection.at_once());
         self.metrics.ranged(result.is_ok(), self.metrics.clock() - began);
+        if result.is_ok() {
+            self.watch.early.note_range(request, self.node.applier.mvcc.current_revision());
+        }
         match result {
             Ok(Some(message)) => self.reply(connections, caller, Ok(message)),
             Ok(None) => self.start_large_read(connections, caller, |reader| {

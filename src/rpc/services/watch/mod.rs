@@ -3,6 +3,7 @@
 //! [`Core::watch_request`] creates and cancels watchers. In each event-loop iteration, [`Core::feed_watchers`] lets the
 //! hub match new revisions against the watchers, and [`StreamSink`] queues the events on their streams.
 
+mod early_progress;
 mod revocation;
 
 pub use revocation::Access;
@@ -80,6 +81,7 @@ pub struct WatchCall {
     pub client: Option<Rc<Client>>,
     pub tag: Tag,
     access: Access,
+    subscription: early_progress::Subscription,
 }
 
 struct Watching {
@@ -104,6 +106,7 @@ impl WatchCall {
             client: None,
             tag,
             access: Access::default(),
+            subscription: Default::default(),
         }
     }
 
@@ -189,6 +192,7 @@ pub(crate) struct Service {
     /// The watchers of ended streams that are not cancelled yet.
     ended: Vec<IntoValues<i64, Watching>>,
     pub revocations: revocation::Revocations,
+    pub early: early_progress::EarlyProgress,
 }
 
 impl Service {
@@ -200,6 +204,7 @@ impl Service {
             backlogs: Backlogs::new(),
             ended: Vec::new(),
             revocations: Default::default(),
+            early: Default::default(),
         }
     }
 }
@@ -258,17 +263,8 @@ impl Core {
                 })
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                // The response covers the whole stream, so it is only sent if every watcher is synced or cancelled.
-                self.node.applier.store.charge(WATCHER_CHECK_COST * call.watchers.len() as u64);
-                let slots = call.watchers.values().map(|watching| watching.slot);
-                let synced =
-                    !call.watchers.is_empty() && self.watch.hub.all_synced(slots.flatten());
-                // Not the store's revision: events up to that one may still be unsent, and the client would resume
-                // after them.
-                let revision = self.watch.hub.notified();
-                if synced {
-                    let control = Control { watch_id: NO_WATCHER, ..Control::default() };
-                    let message = control.message(&Header { revision, ..header });
+                self.subscribe(key, call);
+                if let Some(message) = self.progress_of(call) {
                     connection.send_message(stream, message);
                 }
                 return;
@@ -287,6 +283,19 @@ impl Core {
         }
         // The stream lasts, but its request must not keep the receive buffer alive.
         connection.audited.remove(&stream);
+    }
+
+    /// The progress notification for a whole stream, if every watcher is synced or cancelled.
+    fn progress_of(&self, call: &mut WatchCall) -> Option<Message> {
+        self.node.applier.store.charge(WATCHER_CHECK_COST * call.watchers.len() as u64);
+        let slots = call.watchers.values().filter_map(|watching| watching.slot);
+        if call.watchers.is_empty() || !self.watch.hub.all_synced(slots) {
+            return None;
+        }
+        // Not the store's revision: events up to that one may still be unsent, and the client would resume after them.
+        call.subscription.told = self.watch.hub.notified();
+        let control = Control { watch_id: NO_WATCHER, ..Control::default() };
+        Some(control.message(&self.header(call.subscription.told)))
     }
 
     /// Validates a create request and registers its watcher. Returns the response. `bytes` is the memory that it may take.
@@ -412,6 +421,7 @@ impl Core {
         }
         self.metrics.sent(Method::Watch, sent);
         self.wake_lock_calls(connections, woken);
+        self.notify_early(connections);
         let events = self.watch.hub.events_total - events_before;
         if events > 0 {
             let took_s = self.metrics.clock() - began;
@@ -477,7 +487,8 @@ impl Core {
     }
 
     /// Cancels the watchers of a stream that has ended, or leaves them to the next turns.
-    pub(crate) fn end_watches(&mut self, key: StreamKey, call: WatchCall) {
+    pub(crate) fn end_watches(&mut self, key: StreamKey, mut call: WatchCall) {
+        self.watch.early.unsubscribe(key, &mut call.subscription);
         self.watch.progress.remove(&(call.due_ms, key));
         self.watch.revocations.streams.remove(&key);
         self.watch.ended.push(call.watchers.into_values());
