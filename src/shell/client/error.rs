@@ -101,9 +101,12 @@ impl Error {
 
     /// Whether the server rejected the auth token as outdated or unknown. Authenticating again fixes this.
     pub fn wants_new_token(&self) -> bool {
-        let Error::Status { message, .. } = self else { return false };
-        message.ends_with("invalid auth token")
-            || message.ends_with("revision of auth store is old")
+        self.has_message("invalid auth token") || self.has_old_revision()
+    }
+
+    /// Whether the request was refused, without any effect, because users or roles have changed since it was checked.
+    pub(crate) fn has_old_revision(&self) -> bool {
+        self.has_message("revision of auth store is old")
     }
 
     /// Whether this is a status error whose message ends with `text`. A prefix such as `etcdserver:` is ignored.

@@ -54,6 +54,9 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// maximum is longer than the servers' own request timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
+/// How often a call is repeated because its auth revision is old. Same as in etcd's client.
+const STALE_MAX: usize = 100;
+
 /// How the client authenticates.
 #[derive(Clone, Debug, Default)]
 pub enum Login {
@@ -280,7 +283,7 @@ impl Client {
         }
         let endpoints = self.settings.endpoints.len();
         let stop = self.settings.stop.clone();
-        let (mut failures, mut has_new_token) = (0, false);
+        let (mut failures, mut stale, mut has_new_token) = (0, 0, false);
         let (mut pause, mut attempt_max) = (BACKOFF_MIN, ATTEMPT_TIMEOUT_MIN);
         let last_retry = self.retry_time_max.map(|time| Instant::now() + time);
         let retry_until = until.into_iter().chain(last_retry).min();
@@ -314,6 +317,15 @@ impl Client {
             if error.wants_new_token() && self.has_password() && !has_new_token && !has_begun {
                 has_new_token = true;
                 self.token = None;
+                continue;
+            }
+            // Users have changed while the request was on its way, which can happen any number of times.
+            if error.has_old_revision() && !has_begun && stale < STALE_MAX {
+                stale += 1;
+                match self.has_password() {
+                    true => self.token = None,
+                    false => self.link = Some(link),
+                }
                 continue;
             }
             let should_retry = match &error {
