@@ -465,6 +465,9 @@ impl Core {
         };
         let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
         let is_ok = code == Code::Ok;
+        if let (Method::MemberPromote, Err(error)) = (caller.method, &result) {
+            self.metrics.promotion_failed(error);
+        }
         let took_ms = self.now_ms.saturating_sub(caller.since_ms);
         self.metrics.answered(caller.method, is_ok, took_ms);
         if self.options.traces {

@@ -63,7 +63,11 @@ fn exercise(server: &Server) {
     post("/v3/lease/revoke", r#"{"ID":7}"#);
     post("/v3/kv/compaction", r#"{"revision":2,"physical":true}"#);
     post("/v3/maintenance/hashkv", "{}");
-    get(server.client, "/health");
+    post("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","memberID":10,"alarm":"NOSPACE"}"#);
+    post("/v3/maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":10,"alarm":"NOSPACE"}"#);
+    for page in ["/health", "/livez", "/readyz"] {
+        get(server.client, page);
+    }
 }
 
 #[test]
@@ -192,4 +196,44 @@ fn metrics_pass_promtool_check() {
     assert!(!said.lines().any(|line| line.contains("error while linting")), "{said}");
     let ours: Vec<_> = said.lines().filter(|line| line.starts_with("ringd_")).collect();
     assert!(ours.is_empty(), "{ours:#?}");
+}
+
+/// The series whose names begin with one of `names`.
+fn series(server: &Server, names: &[&str]) -> BTreeSet<String> {
+    let response = get(server.client, "/metrics");
+    let is_chunked = response.headers.iter().any(|(name, _)| name == "transfer-encoding");
+    let text = if is_chunked { dechunk(&response.body) } else { response.body };
+    let lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+    lines.map(str::to_owned).collect()
+}
+
+#[test]
+fn metrics_that_etcd_creates_at_their_first_event_have_the_same_values() {
+    if etcd_or_skip("metrics of events").is_none() {
+        return;
+    }
+    let [ours, theirs] = [Kind::Ringd, Kind::Etcd].map(|kind| {
+        let server = Server::start(kind, &[]);
+        let post = |path: &str, body: &str| {
+            let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
+            request(server.client, &format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()));
+        };
+        let names = [
+            "etcd_debugging_server_alarms",
+            "etcd_server_healthcheck",
+            "etcd_server_learner_promote_failures",
+        ];
+        post("cluster/member/promote", r#"{"ID":10}"#);
+        ["ACTIVATE", "DEACTIVATE"].map(|action| {
+            let alarm = format!(r#"{{"action":"{action}","memberID":10,"alarm":"CORRUPT"}}"#);
+            post("maintenance/alarm", &alarm);
+            get(server.client, "/livez");
+            get(server.client, "/readyz/data_corruption");
+            series(&server, &names)
+        })
+    });
+    assert_eq!(ours, theirs);
+    assert!(
+        ours[0].contains(r#"etcd_debugging_server_alarms{alarm_type="CORRUPT",server_id="a"} 1"#)
+    );
 }

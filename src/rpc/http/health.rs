@@ -133,6 +133,8 @@ impl Core {
                 Err(error) => writeln!(report, "[-]{name} failed: {error}"),
             };
             healthy &= result.is_ok();
+            let kind = if all == LIVEZ { "livez" } else { "readyz" };
+            self.metrics.checked_health(kind, name, result.is_ok());
         }
         if !healthy {
             return Response::text(503, report + "\n");

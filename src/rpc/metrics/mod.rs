@@ -6,17 +6,22 @@
 
 mod values;
 
+use std::borrow::Cow;
+use std::cell::RefCell;
+
 use prometheus::{
-    Encoder, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts,
-    Registry, TextEncoder, exponential_buckets,
+    Encoder, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
+    Opts, Registry, TextEncoder, exponential_buckets,
 };
 
 use super::Core;
+use super::error::{self, RpcError};
 use super::method::{Kind, METHODS, Method};
 use super::scheduler::status;
 use super::transport::connection::Connections;
 use crate::grpc::Code;
 use crate::node::Transferred;
+use crate::proto::etcdserverpb::AlarmType;
 use crate::version;
 
 /// Names one of the server's Prometheus histograms, to select it when recording a value. Most of them record durations.
@@ -194,6 +199,14 @@ pub struct Metrics {
     /// set.
     handling_seconds: Option<HistogramVec>,
     client_requests: IntCounterVec,
+    /// The last result of each check of `/livez` and `/readyz`, and the number of its results.
+    health: GaugeVec,
+    health_checks: IntCounterVec,
+    promotion_failures: IntCounterVec,
+    stream_failures: IntCounterVec,
+    alarms: GaugeVec,
+    /// The member and the type of the alarms that were active at the last scrape.
+    shown_alarms: RefCell<Vec<[String; 2]>>,
     /// Each value of the `client-api-version` header seen so far, with its two request counters: for unary calls, and
     /// for streams.
     client_versions: Vec<(Vec<u8>, [IntCounter; 2])>,
@@ -253,6 +266,11 @@ impl Metrics {
             registry.register(Box::new(gauge.clone()))?;
             Ok::<_, prometheus::Error>(gauge)
         };
+        let gauges = |name: &str, help: &str, labels: &[&str]| {
+            let gauges = GaugeVec::new(Opts::new(name, help), labels)?;
+            registry.register(Box::new(gauges.clone()))?;
+            Ok::<_, prometheus::Error>(gauges)
+        };
         let histogram = |name: &str, help: &str, buckets| {
             let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
             registry.register(Box::new(histogram.clone()))?;
@@ -275,9 +293,7 @@ impl Metrics {
         let labels = ["grpc_code", "grpc_method", "grpc_service", "grpc_type"];
         let handled = counters("grpc_server_handled_total", "RPCs ended.", &labels)?;
         let info = |name: &str, help: &str, label: &str, value: &str| {
-            let info = prometheus::GaugeVec::new(Opts::new(name, help), &[label])?;
-            registry.register(Box::new(info.clone()))?;
-            info.with_label_values(&[value]).set(1.0);
+            gauges(name, help, &[label])?.with_label_values(&[value]).set(1.0);
             Ok::<_, prometheus::Error>(())
         };
         let version = version::VERSION;
@@ -370,6 +386,32 @@ impl Metrics {
                 "Requests by the version of the client's interface.",
                 &["type", "client_api_version"],
             )?,
+            health: gauges(
+                "etcd_server_healthcheck",
+                "Whether a check of /livez or /readyz has passed last time.",
+                &["type", "name"],
+            )?,
+            health_checks: counters(
+                "etcd_server_healthchecks_total",
+                "Checks of /livez and /readyz.",
+                &["type", "name", "status"],
+            )?,
+            promotion_failures: counters(
+                "etcd_server_learner_promote_failures",
+                "Failed promotions of learners by calls at this member.",
+                &["Reason"],
+            )?,
+            stream_failures: counters(
+                "etcd_network_server_stream_failures_total",
+                "Watch and keep-alive streams that have ended with a request that could not be read.",
+                &["Type", "API"],
+            )?,
+            alarms: gauges(
+                "etcd_debugging_server_alarms",
+                "Whether an alarm is active for a member.",
+                &["server_id", "alarm_type"],
+            )?,
+            shown_alarms: RefCell::default(),
             client_versions: Vec::new(),
             timings: TIMINGS.iter().map(doubling).collect::<prometheus::Result<_>>()?,
             counts: COUNTS
@@ -477,6 +519,40 @@ impl Metrics {
         let known = method.describe();
         let labels = [code.name(), known.name, known.service, known.kind.label()];
         self.handled.with_label_values(&labels).inc();
+        let api = if method == Method::Watch { "watch" } else { "lease-keepalive" };
+        if matches!(method, Method::Watch | Method::LeaseKeepAlive)
+            && matches!(code, Code::Internal | Code::ResourceExhausted)
+        {
+            self.stream_failures.with_label_values(&["receive", api]).inc();
+        }
+    }
+
+    /// Records one check of the page `kind`, which is `livez` or `readyz`.
+    pub(super) fn checked_health(&self, kind: &str, name: &str, is_ok: bool) {
+        self.health.with_label_values(&[kind, name]).set(f64::from(is_ok));
+        let status = if is_ok { "success" } else { "error" };
+        self.health_checks.with_label_values(&[kind, name, status]).inc();
+    }
+
+    /// Counts a failed promotion. The label is etcd's text inside the server, for the errors that have another one.
+    pub(super) fn promotion_failed(&self, error: &RpcError) {
+        let reason = match error {
+            it if *it == error::MEMBER_NOT_FOUND => "membership: ID not found",
+            it if *it == error::NOT_LEARNER => "membership: can only promote a learner member",
+            it if *it == error::PERMISSION_DENIED => "auth: permission denied",
+            // Other texts may have parts of the request, and each creates a series.
+            RpcError { message: Cow::Borrowed(text), .. } => text,
+            _ => "other",
+        };
+        self.promotion_failures.with_label_values(&[reason]).inc();
+    }
+
+    /// Sets the series of the `active` alarms to 1, and those of earlier ones to 0.
+    fn show_alarms(&self, active: Vec<[String; 2]>) {
+        let mut shown = self.shown_alarms.borrow_mut();
+        shown.iter().for_each(|labels| self.alarms.with_label_values(labels).set(0.0));
+        active.iter().for_each(|labels| self.alarms.with_label_values(labels).set(1.0));
+        *shown = active;
     }
 
     /// Records the duration of a completed call.
@@ -538,6 +614,11 @@ impl Core {
     pub(super) fn render_metrics(&self, connections: &Connections) -> String {
         self.metrics.open_connections.set(connections.len() as f64);
         self.metrics.scrapes.inc();
+        let alarms = self.node.applier.alarms.all().iter().map(|it| {
+            let name = AlarmType::try_from(it.alarm).map(|it| it.as_str_name().to_owned());
+            [format!("{:x}", it.member_id), name.unwrap_or_else(|_| it.alarm.to_string())]
+        });
+        self.metrics.show_alarms(alarms.collect());
         let mut text = Vec::new();
         TextEncoder::new()
             .encode(&self.metrics.registry.gather(), &mut text)
