@@ -451,6 +451,14 @@ impl Config {
         let listen_client_http_urls = bind_urls(&s, "listen-client-http-urls")?;
         let clients: [&[Url]; 3] =
             [&listen_client_urls, &listen_client_http_urls, &listen_metrics_urls];
+        if let Some(url) = listen_metrics_urls.iter().find(|url| url.is_tls())
+            && path("cert-file").is_none()
+            && !s.bool("auto-tls")
+        {
+            return Err(err(format!(
+                "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url {url}"
+            )));
+        }
         // A join secret takes the place of the certificate that https URLs need.
         let has_secret = path("ringd-join-secret-file").is_some();
         let peers: &[Url] = if has_secret { &[] } else { &listen_peer_urls };

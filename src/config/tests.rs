@@ -261,7 +261,6 @@ fn tls_urls_require_a_certificate_or_auto_tls() {
     for url in ["https://1.2.3.4:1", "unixs:/a"] {
         for (flag, kind, names) in [
             ("listen-client-urls", "client", "--cert-file, --key-file"),
-            ("listen-metrics-urls", "client", "--cert-file, --key-file"),
             ("listen-peer-urls", "peer", "--peer-cert-file, --peer-key-file"),
         ] {
             let line = error_for(&[&format!("--{flag}={url}"), advertised]);
@@ -270,6 +269,11 @@ fn tls_urls_require_a_certificate_or_auto_tls() {
             );
             assert_eq!(line, rule);
         }
+        let line = error_for(&[&format!("--listen-metrics-urls={url}")]);
+        assert!(
+            line.ends_with(&format!("must be provided for metrics secure url {url}")),
+            "{line}"
+        );
         let listen = format!("--listen-client-urls={url}");
         let made = config(&[&listen, advertised, "--auto-tls"]);
         assert!(made.client_security.auto && made.client_security.certificate.is_none());

@@ -283,3 +283,30 @@ fn ctl_skips_endpoint_with_stalled_tls_handshake() {
     ];
     assert_eq!(written(&both, &args), "OK\n");
 }
+
+#[test]
+fn defragmentation_and_restore_print_the_phrases_of_etcd() {
+    let server = Server::start(Kind::Ringd, &SERVER);
+    let (at, dir) = (server.endpoint(), TempDir::new().expect("a folder"));
+    let [file, data] = ["backup.db", "data"].map(|it| dir.path().join(it).display().to_string());
+    written(&at, &["defrag"]);
+    expect_logged(&server, "finished defragmenting directory");
+    written(&at, &["snapshot", "save", &file]);
+    for (args, phrase) in [
+        (&["snapshot", "restore", &file][..], "added member"),
+        (&["defrag"], "finished defragmenting directory"),
+    ] {
+        let mut utl = Command::new(env!("CARGO_BIN_EXE_ringd"));
+        let output =
+            utl.arg("utl").args(args).args(["--data-dir", &data]).output().expect("it runs");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(phrase), "{output:?}");
+    }
+}
+
+fn expect_logged(server: &Server, text: &str) {
+    let started = Instant::now();
+    while !server.log().iter().any(|line| line.contains(text)) {
+        assert!(started.elapsed() < TIMEOUT, "no line with {text:?}");
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}

@@ -216,7 +216,7 @@ fn restore_errors_have_same_exit_codes_as_etcdutl() {
 
     let cases: [(i32, &str, Vec<&str>); 7] = [
         (1, "missing hash", vec![text(&plain), "--data-dir", text(&free)]),
-        (1, "expected sha256", vec![text(&wrong), "--data-dir", text(&free)]),
+        (1, "Error: expected sha256", vec![text(&wrong), "--data-dir", text(&free)]),
         (1, "not empty", vec![text(&file), "--data-dir", text(&full)]),
         (1, "No such file", vec!["/nowhere.db", "--data-dir", text(&free)]),
         (128, "exactly one argument", vec!["--data-dir", text(&free)]),

@@ -409,6 +409,11 @@ impl Core {
                 self.reply(connections, caller, Err(NOT_DEFRAGMENTED));
                 continue;
             }
+            tracing::info!(
+                "current-db-size-bytes" = self.node.applier.size_bytes(),
+                "current-db-size-in-use-bytes" = self.node.applier.store.in_use_bytes(),
+                "finished defragmenting directory"
+            );
             tracing::info!("finished defragment");
             self.metrics.observe(Timing::Defrag, self.seconds_since(&caller));
             // This response has no header.

@@ -53,6 +53,10 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
             })
         },
     )?;
+    // etcdutl logs these words, and scripts wait for them.
+    for member in cluster.members() {
+        eprintln!("added member {:x}: {}", member.id, member.peer_urls.join(","));
+    }
     let Imported { revision, keys } = restored;
     let summary = command::summary(revision, keys, cluster.members().len());
     Ok(format!("restored {}: {summary}\n", data_dir.display()))

@@ -150,7 +150,7 @@ impl Source {
             return Ok(());
         }
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        Err(format!("the snapshot is damaged: expected sha256 {}, got {}", hex(hash), hex(&found))
+        Err(format!("expected sha256 {}, got {}: the snapshot is damaged", hex(hash), hex(&found))
             .into())
     }
 }

@@ -56,6 +56,8 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     if is_clean {
         dir.mark_stopped().map_err(|error| format!("{}: {error}", data_dir.display()))?;
     }
+    // etcdutl logs these words, and scripts wait for them.
+    eprintln!("finished defragmenting directory");
     eprintln!("defragmented {}: {} before, {} now", data_dir.display(), size(before), size(after));
     Ok(String::new())
 }
