@@ -75,7 +75,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         if file.name() == "ringdpb.proto" {
             file.message_type.retain(|message| message.name() != "Waiting");
             for message in &mut file.message_type {
-                message.field.retain(|field| field.type_name() != ".ringdpb.Waiting");
+                message.field.retain(|field| !["waiting", "latencies_us"].contains(&field.name()));
             }
         }
     }

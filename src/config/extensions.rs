@@ -31,6 +31,8 @@ pub struct Extensions {
     pub(crate) audit: Option<Audit>,
     pub(crate) memory_limit_bytes: Option<u64>,
     pub(crate) early_progress: bool,
+    /// The times from which calls and entries are logged. [`super::Config`] has them in milliseconds.
+    pub(crate) warnings_ns: Option<[u64; 2]>,
 }
 
 /// The settings of the audit log.
@@ -64,6 +66,7 @@ impl Default for Extensions {
             audit: None,
             memory_limit_bytes: None,
             early_progress: true,
+            warnings_ns: None,
         }
     }
 }
@@ -83,6 +86,10 @@ impl Extensions {
             statistics: settings.bool("ringd-statistics"),
             audit: audit(settings)?,
             memory_limit_bytes: memory_limit_bytes(settings)?,
+            warnings_ns: Some(
+                ["warning-unary-request-duration", "warning-apply-duration"]
+                    .map(|flag| settings.duration_ns(flag).unsigned_abs()),
+            ),
             early_progress: settings.bool("ringd-early-progress"),
         })
     }

@@ -24,7 +24,8 @@ impl Load {
         }
     }
 
-    pub(crate) fn mean_ms(&self) -> f64 {
+    /// The mean latency, in the unit of `total_ms`.
+    pub(crate) fn mean(&self) -> f64 {
         self.total_ms as f64 / self.finished.max(1) as f64
     }
 }
@@ -42,7 +43,7 @@ impl TopRequest {
             Reverse(match self.order() {
                 Order::Requests => (row.requests, bytes),
                 Order::Bytes => (bytes, row.requests),
-                Order::Latency => ((row.mean_ms() * 1e3) as u64, row.requests),
+                Order::Latency => ((row.mean() * 1e3) as u64, row.requests),
             })
         });
         rows.truncate(self.rows_max());

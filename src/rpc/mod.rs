@@ -138,6 +138,9 @@ struct Core {
     metrics: Metrics,
     traces: Traces,
     slow_calls: SlowCalls,
+    /// Finer values of the two limits in `options`.
+    warning_request_ns: u64,
+    warning_apply_ns: u64,
     proposals: FxHashMap<u64, Proposal>,
     /// Set when a call has ended while its Raft proposal may still be pending. `abandon_proposals` then looks for
     /// proposals whose calls have ended, so that they are not sent to the leader again.
@@ -188,6 +191,8 @@ impl Server {
         let budget = node.memory_budget();
         let mut server = Server {
             core: Core {
+                warning_request_ns: options.warning_request_ms.saturating_mul(1_000_000),
+                warning_apply_ns: options.warning_apply_ms.saturating_mul(1_000_000),
                 node,
                 options,
                 metrics,
@@ -273,6 +278,11 @@ impl Server {
     /// Keeps the statistics of `ringd ctl top` from now on.
     pub(crate) fn keep_statistics(&mut self) {
         self.core.statistics = Some(Box::new(Statistics::new(self.core.now_ms)));
+    }
+
+    /// Sets the times from which calls and entries are logged, more exactly than [`Options`] can.
+    pub(crate) fn warn_after(&mut self, [request_ns, apply_ns]: [u64; 2]) {
+        (self.core.warning_request_ns, self.core.warning_apply_ns) = (request_ns, apply_ns);
     }
 
     /// Sends progress notifications only when they are asked for.
@@ -589,7 +599,10 @@ impl Core {
     fn notice(&mut self, connections: &mut Connections, notice: &Notice) {
         match notice {
             Notice::LeaseRevoked(_) => {}
-            Notice::AlarmsChanged => self.explain_no_space(),
+            Notice::AlarmsChanged => {
+                self.show_alarms();
+                self.explain_no_space();
+            }
             Notice::LeaseGranted { ttl_s } => {
                 self.metrics.observe(Timing::LeaseTtl, *ttl_s as f64);
             }

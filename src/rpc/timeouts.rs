@@ -105,7 +105,7 @@ impl Core {
             self.fail_lock_call(connections, caller, why);
         } else if caller.is_clients_deadline {
             // The client has stopped waiting, so the stream is only reset.
-            self.note_response(caller.method, caller.tag, caller.since_ms, None);
+            self.note_response(&caller, None);
             if let Some(call) = connections.cancel(caller.connection, caller.stream) {
                 self.metrics.handled(caller.method, Code::DeadlineExceeded);
                 self.abandon(StreamKey::new(caller.connection, caller.stream), call);

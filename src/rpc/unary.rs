@@ -8,6 +8,8 @@
 //!
 //! A linearizable read waits in [`super::reads`] instead of steps 3 and 4.
 
+use core::time::Duration;
+
 use bytes::Bytes;
 
 use super::access::Credentials;
@@ -361,11 +363,12 @@ impl Core {
             if method == Method::MemberPromote && outcome.result.is_ok() {
                 self.metrics.count(Count::LearnerPromoted, 1);
             }
-            if seconds * 1e3 > self.options.warning_apply_ms as f64 {
+            if seconds * 1e9 > self.warning_apply_ns as f64 {
                 self.metrics.count(Count::ApplySlow, 1);
                 tracing::warn!(
                     took = format!("{:.3}ms", seconds * 1e3),
-                    "expected-duration" = format!("{}ms", self.options.warning_apply_ms),
+                    "expected-duration" =
+                        format!("{:?}", Duration::from_nanos(self.warning_apply_ns)),
                     request = method.describe().path,
                     "apply request took too long"
                 );
@@ -468,19 +471,19 @@ impl Core {
         if let (Method::MemberPromote, Err(error)) = (caller.method, &result) {
             self.metrics.promotion_failed(error);
         }
-        let took_ms = self.now_ms.saturating_sub(caller.since_ms);
-        self.metrics.answered(caller.method, is_ok, took_ms);
+        let took_us = self.took_us(&caller);
+        self.metrics.answered(caller.method, is_ok, took_us);
         if self.options.traces {
             let bytes = result.as_ref().map_or(0, Message::body_len);
-            self.traces.add(caller.method, caller.since_ms, took_ms, code, bytes);
+            self.traces.add(caller.method, caller.since_ms, took_us / 1_000, code, bytes);
         }
         // Lock and election calls wait for other clients, so it is normal for them to take long.
-        if took_ms > self.options.warning_request_ms
+        if took_us.max(1).saturating_mul(1_000) > self.warning_request_ns
             && !caller.method.is_lock_or_election()
             && let Some(omitted) = self.slow_calls.admit(self.now_ms)
         {
             tracing::warn!(
-                "time spent" = format!("{took_ms}ms"),
+                "time spent" = format!("{:?}", Duration::from_micros(took_us)),
                 "response type" = caller.method.describe().path,
                 code = code.name(),
                 "response size" = result.as_ref().map_or(0, Message::body_len),
@@ -490,7 +493,7 @@ impl Core {
         }
         self.metrics.sent(caller.method, u64::from(is_ok));
         let sent_bytes = result.as_ref().ok().map(Message::body_len);
-        self.note_response(caller.method, caller.tag, caller.since_ms, sent_bytes);
+        self.note_timed_response(&caller, took_us, sent_bytes);
         if connections.reply(caller, result) {
             self.metrics.handled(caller.method, code);
         }

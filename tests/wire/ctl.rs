@@ -310,3 +310,17 @@ fn expect_logged(server: &Server, text: &str) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }
+
+#[test]
+fn calls_below_a_millisecond_are_measured() {
+    let server = Server::start(Kind::Ringd, &["--warning-unary-request-duration=1ns"]);
+    written(&server.endpoint(), &["get", "k", "--consistency=s"]);
+    expect_logged(&server, "request stats");
+    let top: serde_json::Value =
+        serde_json::from_str(&written(&server.endpoint(), &["top", "-w", "json"])).expect("JSON");
+    let rows = top["methods"].as_array().expect("a list");
+    let range = rows.iter().find(|row| row["name"] == "Range").expect("a row");
+    let max_us = range["max_us"].as_u64().expect("a number");
+    assert!(max_us > 0 && range["mean_ms"].as_f64() > Some(0.0), "{range}");
+    assert_eq!(range["max_ms"], max_us.div_ceil(1_000));
+}

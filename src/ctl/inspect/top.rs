@@ -40,7 +40,9 @@ struct Row {
     sent_bytes_per_second: f64,
     /// `None` if no call has ended.
     mean_ms: Option<f64>,
+    /// Rounded up.
     max_ms: Option<u64>,
+    max_us: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -105,6 +107,7 @@ impl Client {
 }
 
 impl Row {
+    /// The latencies of `load` are in microseconds.
     fn new(load: &Load) -> Row {
         let (client, rate) = (load.client.as_ref().map(Client::new), |count: u64| {
             count as f64 * 1e3 / PERIOD_MS as f64
@@ -116,8 +119,9 @@ impl Row {
             errors_per_second: rate(load.errors),
             received_bytes_per_second: rate(load.received_bytes),
             sent_bytes_per_second: rate(load.sent_bytes),
-            mean_ms: (load.finished > 0).then(|| (load.mean_ms() * 1e2).round() / 1e2),
-            max_ms: (load.finished > 0).then_some(load.max_ms),
+            mean_ms: (load.finished > 0).then(|| load.mean().round() / 1e3),
+            max_ms: (load.finished > 0).then(|| load.max_ms.div_ceil(1_000)),
+            max_us: (load.finished > 0).then_some(load.max_ms),
         }
     }
 
@@ -128,8 +132,8 @@ impl Row {
             rate(self.errors_per_second),
             size(self.received_bytes_per_second as u64),
             size(self.sent_bytes_per_second as u64),
-            self.mean_ms.map_or("-".to_owned(), |ms| format!("{ms:.1} ms")),
-            self.max_ms.map_or("-".to_owned(), |ms| format!("{ms} ms")),
+            self.mean_ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms")),
+            self.max_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1e3)),
             shown(&self.name),
         ]
     }
@@ -160,19 +164,18 @@ fn scaled(load: &Load, period_ms: u64) -> Load {
 }
 
 impl Report {
-    /// Like [`Report::new`], with the waiting calls.
+    /// Adds up one response of each member.
     pub(crate) fn with_waiting(request: &TopRequest, tops: &[&top::Top]) -> Report {
         let mut waiting = Vec::from_iter(tops.iter().flat_map(|it| &it.waiting).map(Waiting::new));
         waiting.sort_by_key(|it| Reverse(it.calls));
         waiting.truncate(request.rows_max());
         Report {
             waiting,
-            ..Report::new(request, &Vec::from_iter(tops.iter().map(|it| &it.response)))
+            ..Report::of_micros(request, &Vec::from_iter(tops.iter().map(|it| it.in_micros())))
         }
     }
 
-    /// Adds up one response of each member.
-    pub fn new(request: &TopRequest, responses: &[&TopResponse]) -> Report {
+    fn of_micros(request: &TopRequest, responses: &[TopResponse]) -> Report {
         let rows = |list: fn(&TopResponse) -> &[Load]| {
             let mut sums = BTreeMap::<_, Load>::new();
             for load in responses

@@ -7,7 +7,7 @@
 mod values;
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use prometheus::{
     Encoder, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
@@ -205,7 +205,7 @@ pub struct Metrics {
     promotion_failures: IntCounterVec,
     stream_failures: IntCounterVec,
     alarms: GaugeVec,
-    /// The member and the type of the alarms that were active at the last scrape.
+    /// The member and the type of the alarms whose series are 1.
     shown_alarms: RefCell<Vec<[String; 2]>>,
     /// Each value of the `client-api-version` header seen so far, with its two request counters: for unary calls, and
     /// for streams.
@@ -223,6 +223,8 @@ pub struct Metrics {
     process: Box<dyn Fn() -> String>,
     /// Returns a monotonic time in seconds.
     clock: Box<dyn Fn() -> f64>,
+    /// The last value of `clock`.
+    last_time: Cell<f64>,
 }
 
 /// Buckets for the duration of an event-loop iteration, in seconds. Most take far less than 1 ms; over 10 ms is a
@@ -357,7 +359,7 @@ impl Metrics {
             handled,
             request_seconds: histograms(
                 "etcd_server_request_duration_seconds",
-                "Time from a request to its answer, in whole milliseconds.",
+                "Time from a request to its answer.",
                 exponential_buckets(0.001, 2.0, 14)?,
                 &["type", "success"],
             )?,
@@ -437,6 +439,7 @@ impl Metrics {
             registry,
             process,
             clock,
+            last_time: Cell::new(0.0),
         })
     }
 
@@ -444,7 +447,7 @@ impl Metrics {
     pub fn measure_handling(&mut self) {
         let options = HistogramOpts::new(
             "grpc_server_handling_seconds",
-            "Time from the request to the end of a call, in whole milliseconds.",
+            "Time from the request to the end of a call.",
         );
         let labels = ["grpc_method", "grpc_service", "grpc_type"];
         let histograms = HistogramVec::new(options, &labels).expect("labels are constants");
@@ -455,7 +458,15 @@ impl Metrics {
 
     /// A monotonic time in seconds, for measuring durations.
     pub(super) fn clock(&self) -> f64 {
-        (self.clock)()
+        self.last_time.set((self.clock)());
+        self.last_time.get()
+    }
+
+    /// The last value of [`Metrics::clock`], in microseconds that wrap around. Reading the clock twice for each call would
+    /// take 2 % of the time.
+    #[inline]
+    pub(super) fn last_us(&self) -> u32 {
+        (self.last_time.get() * 1e6) as i64 as u32
     }
 
     /// Records the busy time of one event-loop iteration.
@@ -556,8 +567,8 @@ impl Metrics {
     }
 
     /// Records the duration of a completed call.
-    pub(super) fn answered(&mut self, method: Method, is_ok: bool, took_ms: u64) {
-        let seconds = took_ms as f64 / 1e3;
+    pub(super) fn answered(&mut self, method: Method, is_ok: bool, took_us: u64) {
+        let seconds = took_us as f64 / 1e6;
         let place = &mut self.methods[method as usize].request_seconds[usize::from(is_ok)];
         let histogram = place.get_or_insert_with(|| {
             let success = if is_ok { "true" } else { "false" };
@@ -611,14 +622,18 @@ fn operation(method: Method) -> &'static str {
 }
 
 impl Core {
-    pub(super) fn render_metrics(&self, connections: &Connections) -> String {
-        self.metrics.open_connections.set(connections.len() as f64);
-        self.metrics.scrapes.inc();
+    pub(super) fn show_alarms(&self) {
         let alarms = self.node.applier.alarms.all().iter().map(|it| {
             let name = AlarmType::try_from(it.alarm).map(|it| it.as_str_name().to_owned());
             [format!("{:x}", it.member_id), name.unwrap_or_else(|_| it.alarm.to_string())]
         });
         self.metrics.show_alarms(alarms.collect());
+    }
+
+    pub(super) fn render_metrics(&self, connections: &Connections) -> String {
+        self.metrics.open_connections.set(connections.len() as f64);
+        self.metrics.scrapes.inc();
+        self.show_alarms();
         let mut text = Vec::new();
         TextEncoder::new()
             .encode(&self.metrics.registry.gather(), &mut text)

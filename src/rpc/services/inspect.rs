@@ -215,7 +215,7 @@ impl Core {
             ..lists.unwrap_or_default()
         };
         let waiting = status::top(connections, only_user, request.rows_max(), self.now_ms);
-        Ok(Message::new(&self.current_header(), &Top { response, waiting }.encode_to_vec()))
+        Ok(Message::new(&self.current_header(), &Top::of_micros(response, waiting).encode_to_vec()))
     }
 
     fn slowest_watchers(

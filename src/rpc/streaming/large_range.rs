@@ -130,12 +130,10 @@ impl Core {
             return SliceStatus::Waits;
         };
         self.scheduler.streams.sorts.note(key, output.sort_memory);
-        let Caller { method, tag, since_ms, .. } = call.caller;
+        let caller @ Caller { method, tag, .. } = call.caller;
         match &end {
             None => self.note_sent(method, tag, output.bytes),
-            Some(end) => {
-                self.note_response(method, tag, since_ms, end.is_ok().then_some(output.bytes))
-            }
+            Some(end) => self.note_response(&caller, end.is_ok().then_some(output.bytes)),
         }
         // A read error fails the call, even if part of the response was already sent.
         if let Some(Err(error)) = end {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::Core;
 use super::error::{self, RpcError};
 use super::method::Method;
-use super::transport::connection::Connection;
+use super::transport::connection::{Caller, Connection};
 use crate::grpc::Code;
 use crate::h2::StreamId;
 use statistics::Tag;
@@ -55,20 +55,37 @@ impl Core {
         statistics.request(self.now_ms, method, client, scope, message.len())
     }
 
-    /// Counts the end of a call that began at `since_ms`. `sent_bytes` is `None` after an error.
+    /// The time since the request of `caller` has arrived.
     #[inline]
-    pub(super) fn note_response(
+    pub(super) fn took_us(&self, caller: &Caller) -> u64 {
+        let took_ms = self.now_ms.saturating_sub(caller.since_ms);
+        // The clock was read after such a call has run.
+        if !matches!(caller.method, Method::Range | Method::Put) {
+            self.metrics.clock();
+        }
+        match u64::from(self.metrics.last_us().wrapping_sub(caller.since_us)) {
+            // The finer clock may have wrapped around, or not been read since.
+            took_us if took_us == 0 || took_us / 1_000 + 1 < took_ms => took_ms * 1_000,
+            took_us => took_us,
+        }
+    }
+
+    /// Counts the end of a call. `sent_bytes` is `None` after an error.
+    pub(super) fn note_response(&mut self, caller: &Caller, sent_bytes: Option<usize>) {
+        self.note_timed_response(caller, self.took_us(caller), sent_bytes);
+    }
+
+    #[inline]
+    pub(super) fn note_timed_response(
         &mut self,
-        method: Method,
-        tag: Tag,
-        since_ms: u64,
+        caller: &Caller,
+        took_us: u64,
         sent_bytes: Option<usize>,
     ) {
         if let Some(statistics) = &mut self.statistics {
             // These calls wait for other clients, so their time is no latency.
-            let took_ms =
-                (!method.is_lock_or_election()).then(|| self.now_ms.saturating_sub(since_ms));
-            statistics.response(self.now_ms, method, tag, took_ms, sent_bytes);
+            let took_us = (!caller.method.is_lock_or_election()).then_some(took_us);
+            statistics.response(self.now_ms, caller.method, caller.tag, took_us, sent_bytes);
         }
     }
 

@@ -121,16 +121,16 @@ impl Statistics {
         now_ms: u64,
         method: Method,
         tag: Tag,
-        took_ms: Option<u64>,
+        took_us: Option<u64>,
         sent_bytes: Option<usize>,
     ) {
         self.advance(now_ms);
-        let (ms, bytes) = (took_ms.unwrap_or(0), sent_bytes.unwrap_or(0));
+        let (us, bytes) = (took_us.unwrap_or(0), sent_bytes.unwrap_or(0));
         self.count(method, tag, bytes, |load| {
-            load.finished = load.finished.wrapping_add(took_ms.is_some().into());
+            load.finished = load.finished.wrapping_add(took_us.is_some().into());
             load.errors = load.errors.wrapping_add(sent_bytes.is_none().into());
-            load.total_ms += ms;
-            load.max_ms = load.max_ms.max(ms as u32);
+            load.total_us += us;
+            load.max_us = load.max_us.max(us.try_into().unwrap_or(u32::MAX));
             load.sent_bytes += bytes as u64;
         });
     }
@@ -141,7 +141,7 @@ impl Statistics {
         self.count(method, tag, bytes, |load| load.sent_bytes += bytes as u64);
     }
 
-    /// Returns the lists. With `only_user`, the hash of a user, they have only that user's requests.
+    /// Returns the lists, with microseconds in the place of milliseconds. With `only_user`, the hash of a user, they have only that user's requests.
     pub fn top(
         &mut self,
         now_ms: u64,

@@ -16,19 +16,20 @@ pub struct Load {
     pub requests: u32,
     pub finished: u32,
     pub errors: u32,
-    pub max_ms: u32,
-    pub total_ms: u64,
+    pub max_us: u32,
+    pub total_us: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
 }
 
 impl Load {
+    /// The latencies of `sum` are in microseconds.
     pub fn add_to(&self, sum: &mut ringdpb::Load) {
         sum.requests += u64::from(self.requests);
         sum.finished += u64::from(self.finished);
         sum.errors += u64::from(self.errors);
-        sum.max_ms = sum.max_ms.max(self.max_ms.into());
-        sum.total_ms += self.total_ms;
+        sum.max_ms = sum.max_ms.max(self.max_us.into());
+        sum.total_ms += self.total_us;
         sum.received_bytes += self.received_bytes;
         sum.sent_bytes += self.sent_bytes;
     }

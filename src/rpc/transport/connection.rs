@@ -63,6 +63,8 @@ pub struct Caller {
     pub is_clients_deadline: bool,
     /// The time at which the request message had been received completely.
     pub since_ms: u64,
+    /// The same on a finer clock, which wraps around.
+    pub since_us: u32,
     pub tag: Tag,
     /// For a write: its class, and the estimated cost of each of its proposals.
     pub class: Class,

@@ -510,6 +510,7 @@ impl Core {
             deadline_ms,
             is_clients_deadline,
             since_ms,
+            since_us: self.metrics.last_us(),
             tag,
             class: Class::Other,
             cost: 0,

@@ -102,6 +102,7 @@ impl Server {
     /// Processes bytes that arrived on a connection.
     pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.now_ms = now_ms;
+        self.core.metrics.clock();
         let (before, lap) = (self.core.scheduler.received, self.core.node.start_lap());
         self.parse(id, input, now_ms);
         self.core.scheduler.received += lap.excess(self.core.scheduler.received - before);

@@ -147,6 +147,7 @@ pub fn server(
     if !extensions.early_progress {
         server.disable_early_progress();
     }
+    extensions.warnings_ns.into_iter().for_each(|limits| server.warn_after(limits));
     server.explain_no_space();
     Ok((server, peers, serving))
 }

@@ -82,7 +82,7 @@ impl Core {
         };
         let Some(request) = call.request.take() else { return };
         if let Err(error) = self.permit_range(credentials, &request) {
-            self.note_response(caller.method, caller.tag, caller.since_ms, None);
+            self.note_response(&caller, None);
             self.audit_refusal(connection, caller.stream, caller.method, &error);
             connection.forget(caller.stream);
             self.metrics.handled(caller.method, error.code);
@@ -115,12 +115,10 @@ impl Core {
         let Some((output, end)) = self.next_slices(streamed, capacity) else {
             return SliceStatus::Waits;
         };
-        let Caller { method, tag, since_ms, .. } = call.caller;
+        let caller @ Caller { method, tag, .. } = call.caller;
         match &end {
             None => self.note_sent(method, tag, output.bytes),
-            Some(end) => {
-                self.note_response(method, tag, since_ms, end.is_ok().then_some(output.bytes))
-            }
+            Some(end) => self.note_response(&caller, end.is_ok().then_some(output.bytes)),
         }
         // The headers wait for the first message, so that an earlier error can be a trailers-only response.
         let starts = !call.started && output.messages > 0;

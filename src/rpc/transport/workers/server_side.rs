@@ -55,6 +55,7 @@ impl Server {
     pub fn receive_events(&mut self, worker: usize, events: WorkerEvents, now_ms: u64) {
         let core = &mut self.core;
         core.now_ms = now_ms;
+        core.metrics.clock();
         core.metrics.count(Count::ReceivedBytes, events.received_bytes as u64);
         core.metrics.count(Count::SentBytes, events.sent_bytes as u64);
         let relay = &mut core.workers[worker];
