@@ -324,3 +324,28 @@ fn calls_below_a_millisecond_are_measured() {
     assert!(max_us > 0 && range["mean_ms"].as_f64() > Some(0.0), "{range}");
     assert_eq!(range["max_ms"], max_us.div_ceil(1_000));
 }
+
+#[test]
+fn puts_succeed_while_users_are_being_changed() {
+    let server = Server::start(Kind::Ringd, &["--bcrypt-cost=4"]);
+    let at = server.endpoint();
+    written(&at, &["user", "add", "root:p"]);
+    written(&at, &["auth", "enable"]);
+    let is_over = std::sync::atomic::AtomicBool::new(false);
+    let failures = std::thread::scope(|scope| {
+        for role in ["a", "b", "c"] {
+            let (at, is_over) = (&at, &is_over);
+            scope.spawn(move || {
+                while !is_over.load(std::sync::atomic::Ordering::Relaxed) {
+                    _ = ["add", "delete"].map(|it| run(at, &["--user=root:p", "role", it, role]));
+                }
+            });
+        }
+        let puts = (0..150)
+            .map(|_| run(&at, &["--user=root:p", "--command-timeout=60s", "put", "k", "v"]));
+        let failures = Vec::from_iter(puts.filter(|output| !output.status.success()));
+        is_over.store(true, std::sync::atomic::Ordering::Relaxed);
+        failures
+    });
+    assert_eq!(failures, []);
+}
