@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use ringd::apply::envelope::{self, Request};
+use ringd::auth::Identity;
 use ringd::membership::{Change, ProposedChange};
+use ringd::proto::authpb::permission::Type;
 use ringd::proto::etcdserverpb::alarm_request::AlarmAction;
 use ringd::proto::etcdserverpb::{
     AlarmRequest, AlarmType, DeleteRangeResponse, PutResponse, TxnRequest, TxnResponse, request_op,
@@ -18,6 +20,7 @@ use rustc_hash::FxHashMap;
 
 use crate::model::{At, MemberChange, Model, Refused, Summary};
 use crate::random::Digest;
+use crate::users::Users;
 
 /// The result of a check. An error describes the violation.
 pub type Check = Result<(), String>;
@@ -75,6 +78,8 @@ pub struct LeaseChange {
 pub struct CommittedHistory {
     pub model: Model,
     founded: Summary,
+    /// The users and roles from each log index on.
+    users: BTreeMap<u64, Users>,
     entries: FxHashMap<(u64, u64), Logged>,
     /// The reference model's result for each committed entry, in log order. The first element is for log index 2,
     /// because index 1 stands for the cluster's bootstrap.
@@ -115,6 +120,7 @@ impl CommittedHistory {
             may_be_damaged: false,
             expects_url_updates: false,
             founded: model.summary(),
+            users: [(0, Users::default())].into(),
             model,
             entries: FxHashMap::default(),
             applied: Vec::new(),
@@ -171,6 +177,10 @@ impl CommittedHistory {
     pub fn first_with(&self, revision: i64) -> u64 {
         let before = self.applied.partition_point(|it| it.summary.at.current < revision);
         FOUNDING + u64::from(self.founded.at.current < revision) + before as u64
+    }
+
+    pub fn users_at(&self, index: u64) -> &Users {
+        self.users.range(..=index).next_back().expect("it begins at 0").1
     }
 
     pub fn index_of(&self, id: u64) -> Option<u64> {
@@ -250,7 +260,8 @@ impl CommittedHistory {
             }
             proposal = unwrapped.id;
             ends_lease = matches!(unwrapped.request, Request::LeaseRevoke(_));
-            self.request(unwrapped.id, unwrapped.request)
+            self.authorize(index, &unwrapped.who, &unwrapped.request)
+                .and_then(|()| self.request(unwrapped.id, unwrapped.request))
         } else {
             self.change(index, &entry.data)?
         };
@@ -350,6 +361,26 @@ impl CommittedHistory {
             }
             _ => Ok(ModelResponse::Nothing),
         }
+    }
+
+    /// Applies a change of users, or rejects a request that `who` may not make. With authentication, only root has other
+    /// writes than plain puts.
+    fn authorize(&mut self, index: u64, who: &Identity, request: &Request) -> Result<(), Refused> {
+        let users = self.users_at(index);
+        let is_permitted = match request {
+            Request::Put(put) => {
+                !users.is_outdated(who) && users.permits(&who.user, Type::Write, &put.key)
+            }
+            Request::DeleteRange(_) | Request::Txn(_) => !users.is_outdated(who),
+            Request::Auth(request) if !users.is_enabled || who.user == "root" => {
+                let mut users = users.clone();
+                users.apply(request, index);
+                self.users.insert(index, users);
+                true
+            }
+            _ => true,
+        };
+        is_permitted.then_some(()).ok_or(Refused::Denied)
     }
 
     /// Rejects the request if an active alarm forbids it.

@@ -479,7 +479,7 @@ fn serve(node: Node, metrics: Option<Metrics>, now_ms: u64) -> Server {
         request_timeout_ms: REQUEST_TIMEOUT_MS,
         progress_interval_ms: 12_000,
         max_learners: 1,
-        auth: rpc::AuthOptions::default(),
+        auth: rpc::AuthOptions { client_cert_auth: true, ..Default::default() },
         gateway: false,
         warning_request_ms: u64::MAX,
         warning_apply_ms: u64::MAX,

@@ -47,6 +47,7 @@ pub enum Refused {
     NoElectionLeader,
     NotElectionLeader,
     SessionExpired,
+    Denied,
 }
 
 /// A membership change.

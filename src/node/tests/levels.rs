@@ -139,3 +139,36 @@ fn follower_knows_that_its_peers_run_ringd() {
     net.run(1_000);
     assert!(!net.node(follower).may_have_etcd_members());
 }
+
+#[test]
+fn grants_are_exact_only_from_the_level_that_all_members_support() {
+    use crate::proto::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
+    let mut net = Net::of(3);
+    net.isolate(3);
+    let leader = net.leader();
+    let ask = |net: &mut Net, kind: crate::auth::Kind, request: Vec<u8>| {
+        let id = net.node(leader).propose_for(None, kind as u32, &request).unwrap();
+        net.until("an outcome", |net| net.outcome(leader, id).is_some());
+    };
+    let grant = |perm_type, end: &'static str| {
+        let perm =
+            crate::proto::authpb::Permission { perm_type, key: "p".into(), range_end: end.into() };
+        AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm: Some(perm) }
+    };
+    ask(
+        &mut net,
+        crate::auth::Kind::RoleAdd,
+        AuthRoleAddRequest { name: "r".to_owned() }.encode_to_vec(),
+    );
+    for request in [grant(0, ""), grant(2, "q"), grant(0, "q")] {
+        ask(&mut net, crate::auth::Kind::RoleGrantPermission, request.encode_to_vec());
+    }
+    let writes = |net: &mut Net, id| net.node(id).applier.auth.keeps_other_type(&grant(0, "q"));
+    assert!(writes(&mut net, leader));
+    // These members do not compress, so only the role makes them ask for this level.
+    net.heal();
+    net.until("the level", |net| net.node(leader).applier.level == version::EXACT_GRANTS);
+    ask(&mut net, crate::auth::Kind::RoleGrantPermission, grant(0, "q").encode_to_vec());
+    net.settle();
+    assert_eq!([1, 2, 3].map(|id| writes(&mut net, id)), [false; 3]);
+}

@@ -23,6 +23,7 @@ mod permissions;
 mod plain;
 mod reconfigure;
 mod reflection;
+mod revocation;
 mod rot;
 mod services;
 mod short_memory;

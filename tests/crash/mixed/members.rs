@@ -247,3 +247,29 @@ fn rolled_back_members_refuse_an_unknown_etcd_leader_and_raise_the_alarm() {
         assert_eq!(cluster.ctl(at, &["get", "side", "--print-value-only"]).trim(), "copy");
     }
 }
+
+#[test]
+fn lowered_permission_has_the_same_effect_on_an_etcd_member_that_has_joined() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING]);
+    cluster.run(0);
+    cluster.expect_service();
+    let lower = |cluster: &Cluster, role: &str| {
+        cluster.ctl(0, &["role", "add", role]);
+        for grant in [&["read", "p"][..], &["readwrite", "p", "q"], &["read", "p", "q"]] {
+            cluster.ctl(0, &[&["role", "grant-permission", role], grant].concat());
+        }
+    };
+    lower(&cluster, "alone");
+    let joined = cluster.join(0, Some(&etcd));
+    lower(&cluster, "mixed");
+    for (role, writes) in [("alone", false), ("mixed", true)] {
+        let get = pb::AuthRoleGetRequest { role: role.to_owned() };
+        let [ours, theirs] = [0, joined].map(|at| {
+            cluster.call(at, "Auth/RoleGet", &get).message::<pb::AuthRoleGetResponse>().perm
+        });
+        assert_eq!(ours, theirs);
+        assert_eq!(ours.iter().any(|it| it.perm_type != 0), writes, "{ours:?}");
+    }
+    cluster.wait_for_line(0, "revoke the permission, and grant it again");
+}

@@ -1,0 +1,262 @@
+//! Streams and roles while permissions change.
+
+use prost::Message;
+
+use super::fixture::{Fixture, Peer};
+use crate::apply::envelope::Kind;
+use crate::auth::Identity;
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::v3electionpb::{LeaderRequest, LeaderResponse};
+
+const DENIED: &str = "etcdserver: permission denied";
+
+/// A server with authentication, and the user `u`, who may read `[a, b)` and `[b, c)`.
+struct World {
+    fixture: Fixture,
+    root: Peer,
+    user: Peer,
+    token: String,
+}
+
+fn grant(kind: Type, key: &str, end: &str) -> pb::AuthRoleGrantPermissionRequest {
+    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let perm = Some(Permission { perm_type: kind as i32, key, range_end });
+    pb::AuthRoleGrantPermissionRequest { name: "u".to_owned(), perm }
+}
+
+impl World {
+    fn new() -> World {
+        let mut fixture = Fixture::ready();
+        fixture.add_writer("u", "w", "x");
+        fixture.secure();
+        fixture.server.auth_options_mut().client_cert_auth = true;
+        let (root, user, token) = (fixture.connect(), fixture.connect(), fixture.log_in("u", "u"));
+        fixture.server.secured(root.id, Some("root"));
+        let mut world = World { fixture, root, user, token };
+        world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "a", "b"));
+        world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "b", "c"));
+        world
+    }
+
+    fn send(&mut self, path: &str, request: &impl Message) -> u32 {
+        self.root.call(&mut self.fixture, &format!("/etcdserverpb.{path}"), request)
+    }
+
+    fn ok(&mut self, path: &str, request: &impl Message) -> u32 {
+        let stream = self.send(path, request);
+        self.settle();
+        assert_eq!(self.root.status(stream), (Some("0"), ""), "{path}");
+        stream
+    }
+
+    fn put(&mut self, key: &str) {
+        self.send("KV/Put", &pb::PutRequest { key: key.to_owned().into(), ..Default::default() });
+    }
+
+    fn settle(&mut self) {
+        (0..4).for_each(|_| self.fixture.settle());
+        self.root.take(&mut self.fixture);
+        self.user.take(&mut self.fixture);
+    }
+
+    fn open(&mut self, path: &str) -> u32 {
+        let stream = self.user.open(&mut self.fixture, path, &[(b"token", self.token.as_bytes())]);
+        self.user.grant(&mut self.fixture, stream, 1 << 26);
+        stream
+    }
+
+    /// Opens a stream with a watcher for each key. Their IDs begin at 0.
+    fn watch(&mut self, keys: &[&'static str]) -> u32 {
+        let stream = self.open("/etcdserverpb.Watch/Watch");
+        for some in keys.chunks(500) {
+            for key in some {
+                let create = pb::WatchCreateRequest { key: (*key).into(), ..Default::default() };
+                let request_union = Some(RequestUnion::CreateRequest(create));
+                self.user.message(
+                    &mut self.fixture,
+                    stream,
+                    &pb::WatchRequest { request_union },
+                    false,
+                );
+            }
+            self.settle();
+        }
+        stream
+    }
+
+    fn observe(&mut self) -> u32 {
+        let stream = self.open("/v3electionpb.Election/Observe");
+        self.user.message(&mut self.fixture, stream, &LeaderRequest { name: "a".into() }, true);
+        self.settle();
+        stream
+    }
+
+    /// The IDs of the watchers that got events, and of those that were denied.
+    fn watched(&self, stream: u32) -> [Vec<i64>; 2] {
+        let all = self.user.answers[&stream].messages::<pb::WatchResponse>();
+        let denied = all.iter().filter(|it| it.canceled && it.cancel_reason.ends_with(DENIED));
+        let fed = all.iter().filter(|it| !it.events.is_empty());
+        [fed.map(|it| it.watch_id).collect(), denied.map(|it| it.watch_id).collect()]
+    }
+
+    fn revoke_a(&mut self) {
+        let (role, key, range_end) = ("u".to_owned(), "a".into(), "b".into());
+        let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+        self.send("Auth/RoleRevokePermission", &request);
+    }
+}
+
+/// Proposes puts that are applied in the same turn as the last change, as those of another member can be.
+fn put_behind(world: &mut World, keys: &[&'static str]) {
+    world.fixture.turn();
+    let node = world.fixture.server.node_mut();
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    for key in keys {
+        let put = pb::PutRequest { key: (*key).into(), ..Default::default() };
+        node.propose_for(Some(&root), Kind::Put as u32, &put.encode_to_vec()).unwrap();
+    }
+    world.settle();
+}
+
+#[test]
+fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
+    // The check of so many watchers takes several turns.
+    for count in [1, 7_000] {
+        let mut world = World::new();
+        let stream = world.watch(&[vec!["b"], vec!["a"; count]].concat());
+        world.revoke_a();
+        put_behind(&mut world, &["a", "b"]);
+        assert_eq!(world.watched(stream), [vec![0], (1..=count as i64).collect()]);
+        assert_eq!(world.fixture.server.core.watch.hub.len(), 1);
+    }
+}
+
+#[test]
+fn observer_ends_with_its_permission_and_gets_no_later_leader() {
+    let mut world = World::new();
+    let stream = world.observe();
+    world.revoke_a();
+    put_behind(&mut world, &["a/1"]);
+    assert_eq!(world.user.status(stream), (Some("7"), DENIED));
+    assert_eq!(world.user.answers[&stream].data, b"");
+}
+
+#[test]
+fn streams_end_if_their_user_is_deleted_and_added_again_at_once() {
+    let mut world = World::new();
+    let (watch, observe) = (world.watch(&["a"]), world.observe());
+    let (name, options) =
+        ("u".to_owned(), Some(crate::proto::authpb::UserAddOptions { no_password: true }));
+    world.send("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
+    let add = pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() };
+    world.send("Auth/UserAdd", &add);
+    world
+        .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
+    assert_eq!(world.watched(watch), [vec![], vec![0]]);
+    assert_eq!(world.user.status(observe), (Some("7"), DENIED));
+}
+
+#[test]
+fn streams_outlive_their_token() {
+    let mut world = World::new();
+    world.put("a/1");
+    let (watch, observe) = (world.watch(&["a/2"]), world.observe());
+    world.fixture.now_ms += 400_000;
+    world.settle();
+    world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "c", "d"));
+    world.put("a/2");
+    world.ok("KV/DeleteRange", &pb::DeleteRangeRequest { key: "a/1".into(), ..Default::default() });
+    assert_eq!(world.watched(watch), [vec![0], vec![]]);
+    assert_eq!(world.user.answers[&observe].messages::<LeaderResponse>().len(), 2);
+    let refused = world.watch(&["a"]);
+    let response = &world.user.answers[&refused].messages::<pb::WatchResponse>()[0];
+    assert!(response.cancel_reason.ends_with("invalid auth token"), "{response:?}");
+}
+
+#[test]
+fn watcher_without_a_user_ends_when_authentication_is_enabled() {
+    let mut fixture = Fixture::ready();
+    let (root, user) = (fixture.connect(), fixture.connect());
+    let mut world = World { fixture, root, user, token: String::new() };
+    let stream = world.watch(&["a"]);
+    world.fixture.secure();
+    world.settle();
+    assert_eq!(world.watched(stream), [vec![], vec![0]]);
+}
+
+#[test]
+fn lowered_permission_replaces_the_former_one() {
+    let mut world = World::new();
+    let grants = [(Type::Read, ""), (Type::Readwrite, "q"), (Type::Read, "q")];
+    let grants = grants.map(|(kind, end)| grant(kind, "p", end));
+    grants.iter().for_each(|it| _ = world.ok("Auth/RoleGrantPermission", it));
+    let stream = world.ok("Auth/RoleGet", &pb::AuthRoleGetRequest { role: "u".to_owned() });
+    let mut listed = world.root.answers[&stream].message::<pb::AuthRoleGetResponse>().perm;
+    listed.retain(|it| it.key == "p");
+    assert_eq!(listed, [0, 2].map(|at| grants[at].perm.clone().unwrap()));
+}
+
+#[test]
+fn role_cannot_grow_beyond_its_limit_but_its_permissions_can_be_lowered() {
+    let mut world = World::new();
+    let long = |number: usize| format!("{number:02}{}", "k".repeat(1_000_000));
+    for number in 0..16 {
+        world.ok("Auth/RoleGrantPermission", &grant(Type::Readwrite, &long(number), ""));
+    }
+    let applied = world.fixture.server.node().applier.applied_index();
+    let stream = world.send("Auth/RoleGrantPermission", &grant(Type::Read, &long(16), ""));
+    world.settle();
+    assert_eq!(world.root.status(stream), (Some("3"), "etcdserver: request is too large"));
+    assert_eq!(world.fixture.server.node().applier.applied_index(), applied);
+    world.ok("Auth/RoleGrantPermission", &grant(Type::Read, &long(0), ""));
+}
+
+#[test]
+fn renewal_passes_a_long_entry_unless_a_later_one_may_change_its_permission() {
+    for attaches in [false, true] {
+        let mut world = World::new();
+        world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
+        for batch in 0..60 {
+            let put =
+                |at| pb::PutRequest { key: format!("k{batch}/{at}").into(), ..Default::default() };
+            let op =
+                |at| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(at))) };
+            world.ok(
+                "KV/Txn",
+                &pb::TxnRequest { success: (0..500).map(op).collect(), ..Default::default() },
+            );
+        }
+        let node = world.fixture.server.node_mut();
+        node.set_slices(crate::apply::Slices { compared_keys: 1, weight_min: 1, cost: 1 });
+        // Proposed directly, because the scheduler would hold the put back.
+        let root = node.applier.auth.root();
+        let delete =
+            pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+        let put = pb::PutRequest {
+            key: "secret".into(),
+            lease: 7 + i64::from(!attaches),
+            ..Default::default()
+        };
+        for (kind, request) in
+            [(Kind::DeleteRange, delete.encode_to_vec()), (Kind::Put, put.encode_to_vec())]
+        {
+            node.propose_for(root.as_ref(), kind as u32, &request).unwrap();
+        }
+        world.fixture.settle();
+        let stream = world.open("/etcdserverpb.Lease/LeaseKeepAlive");
+        world.user.message(&mut world.fixture, stream, &pb::LeaseKeepAliveRequest { id: 7 }, true);
+        world.fixture.settle();
+        world.fixture.now_ms += 30;
+        world.fixture.settle();
+        world.user.take(&mut world.fixture);
+        assert!(world.fixture.server.node().applier.store.is_suspended());
+        assert_eq!(world.user.status(stream).0, (!attaches).then_some("0"));
+        while world.user.status(stream).0.is_none() {
+            world.settle();
+        }
+        assert_eq!(world.user.status(stream).1, if attaches { DENIED } else { "" });
+    }
+}
