@@ -9,6 +9,7 @@ mod cold;
 mod connections;
 mod downgrade;
 mod early;
+mod early_progress;
 mod ended_calls;
 mod fixture;
 mod flood;
