@@ -46,6 +46,11 @@ pub(crate) const UNCOMPRESSED: u16 = COMPRESSION - 1;
 /// The first cluster feature level at which a grant replaces every permission with its range.
 pub(crate) const EXACT_GRANTS: u16 = 4;
 
+/// The level of a cluster whose roles need no exact grants.
+pub(crate) fn usual_level(compresses: bool) -> u16 {
+    if compresses { COMPRESSION } else { UNCOMPRESSED }
+}
+
 /// Parses the major and minor number of an etcd version.
 pub fn minor_of(version: &str) -> Option<(u16, u16)> {
     let mut numbers = version.split('.');

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+
 use super::error::{self, RpcError};
 use super::services::auth::Login;
 use super::services::maintenance::Downgrade;
@@ -25,6 +27,8 @@ pub enum Read {
     LeaseKeys(Caller, LeaseTimeToLiveRequest, (i64, i64)),
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
+    /// The encoded request of a RoleGrantPermission call.
+    Grant(Caller, Bytes),
     LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
     /// An HTTP health check that needs a linearizable read. The `u64` is its deadline in milliseconds.
@@ -41,6 +45,7 @@ impl Read {
             | Read::LeaseTimeToLive(caller, _)
             | Read::LeaseKeys(caller, ..)
             | Read::Alarms(caller, _)
+            | Read::Grant(caller, _)
             | Read::Downgrade(caller, _)
             | Read::LockOrElection(caller)
             | Read::RangeStream(caller)
@@ -202,6 +207,15 @@ impl Core {
             }
             Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
             Read::Login(caller, login) => return self.check_password(connections, caller, login),
+            Read::Grant(caller, message) if caller.waits(connections) => {
+                let credentials = &self.credentials(connections, caller);
+                let UnaryResult::Now(result) = self.propose_grant(credentials, caller, message)
+                else {
+                    return;
+                };
+                (caller, result)
+            }
+            Read::Grant(..) => return,
             Read::Downgrade(caller, asked) => {
                 return self.downgrade_now(connections, caller, asked);
             }

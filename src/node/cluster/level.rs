@@ -63,12 +63,19 @@ impl Node {
         self.applier.level >= version::EXACT_GRANTS && !self.may_have_etcd_members()
     }
 
-    /// The highest cluster feature level that this member asks for. Without compression, higher levels would end the way
-    /// back to release 0.2.0, and bring nothing unless the roles need exact grants.
+    /// Whether a member is known to run etcd or a release without exact grants.
+    pub(crate) fn has_members_without_exact_grants(&self) -> bool {
+        let is_member = |id: &u64| self.applier.cluster.member(*id).is_some();
+        self.etcd_members() > 0 || self.earlier_members().iter().any(is_member)
+    }
+
+    /// The highest cluster feature level that this member asks for. Each level ends the way back to a release, so it is
+    /// asked for only if it brings something.
     fn wanted_level(&self) -> u16 {
-        let is_useful =
-            self.log.compression.is_enabled() || self.background.checks.levels.needs_exact_grants.0;
-        let useful = if is_useful { u16::MAX } else { version::UNCOMPRESSED };
+        let useful = match self.background.checks.levels.needs_exact_grants.0 {
+            true => version::EXACT_GRANTS,
+            false => version::usual_level(self.log.compression.is_enabled()),
+        };
         self.applier.options().level_max.min(useful)
     }
 

@@ -165,7 +165,6 @@ fn grants_are_exact_only_from_the_level_that_all_members_support() {
     }
     let writes = |net: &mut Net, id| net.node(id).applier.auth.keeps_other_type(&grant(0, "q"));
     assert!(writes(&mut net, leader));
-    // These members do not compress, so only the role makes them ask for this level.
     net.heal();
     net.until("the level", |net| net.node(leader).applier.level == version::EXACT_GRANTS);
     ask(&mut net, crate::auth::Kind::RoleGrantPermission, grant(0, "q").encode_to_vec());

@@ -26,7 +26,6 @@ use crate::rpc::traffic::client::hash_of_user;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
-use crate::version;
 
 /// The user name and password of an Authenticate call.
 pub struct Login {
@@ -217,34 +216,41 @@ impl Core {
         let Ok(Some(request)) = auth::Request::decode(kind as u32, message.clone()) else {
             return error::MALFORMED_MESSAGE.into();
         };
-        if let Err(error) = self.check_grant(&request) {
+        if self.node.applier.auth.would_be_too_large(&request) {
             // Only an administrator may learn something about the roles.
             attempt!(self.admit_request(credentials, &request));
-            return error.into();
+            return error::REQUEST_TOO_LARGE.into();
+        }
+        if kind == Kind::RoleGrantPermission && !self.node.grants_exactly() {
+            return self.read_later(Read::Grant(caller, Bytes::copy_from_slice(&message)));
         }
         self.propose_auth(credentials, caller, kind, &message)
     }
 
-    fn check_grant(&self, request: &auth::Request) -> Result<(), RpcError> {
-        let auth = &self.node.applier.auth;
-        if auth.would_be_too_large(request) {
-            return Err(error::REQUEST_TOO_LARGE);
-        }
-        if let auth::Request::RoleGrantPermission(grant) = request
-            && !self.node.grants_exactly()
-            && auth.keeps_other_type(grant)
-        {
-            if self.node.applier.level >= version::EXACT_GRANTS && self.node.etcd_members() == 0 {
-                // A member that has not been heard of may run etcd.
-                return Err(error::UNHEALTHY);
+    /// Continues a grant after its read index. If it would keep the former permission, it waits for the cluster level.
+    pub(crate) fn propose_grant(
+        &mut self,
+        credentials: &Credentials,
+        caller: Caller,
+        message: Bytes,
+    ) -> UnaryResult {
+        let grant = attempt!(decode(message.clone()));
+        if !self.node.grants_exactly() && self.node.applier.auth.keeps_other_type(&grant) {
+            let role_name = grant.name.clone();
+            attempt!(self.admit_request(credentials, &auth::Request::RoleGrantPermission(grant)));
+            if !self.node.has_members_without_exact_grants() {
+                return match self.now_ms < caller.deadline_ms {
+                    true => self.read_later(Read::Grant(caller, message)),
+                    false => error::TIMEOUT.into(),
+                };
             }
             tracing::warn!(
-                role_name = grant.name,
+                role_name,
                 "with members of etcd or of an earlier release, this grant also keeps the former \
                  permission on its range; revoke the permission, and grant it again"
             );
         }
-        Ok(())
+        self.propose_auth(credentials, caller, Kind::RoleGrantPermission, &message)
     }
 
     fn propose_auth(
