@@ -9,7 +9,6 @@
 //! that index (`commit`). This module knows nothing about Raft, the log or the network.
 
 mod alarm;
-pub(crate) mod attached;
 mod auth;
 mod bump;
 pub(crate) mod checksum;
@@ -28,6 +27,7 @@ pub(crate) mod spec;
 pub(crate) mod starts;
 mod state;
 pub(crate) mod terms;
+pub(crate) mod waiting_changes;
 
 use prost::Message;
 

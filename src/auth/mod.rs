@@ -281,6 +281,10 @@ impl Auth {
         }
     }
 
+    pub(crate) fn roles_of(&self, user: &str) -> &[String] {
+        self.users.get(user).map_or(&[], |user| &user.stored.roles)
+    }
+
     fn has_role(&self, user: &str, role: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.has_role(role))
     }

@@ -1,13 +1,7 @@
 //! Linearizable reads: each waits for its read index, and then until that index is applied.
 
-use std::collections::BTreeSet;
-
-use crate::apply::attached;
 use crate::node::{Node, Output};
-use crate::raft::{EntryKind, LogIndex};
-
-/// Searching this many bytes of small operations takes a few milliseconds.
-const SEARCHED_BYTES_MAX: usize = 4 << 20;
+use crate::raft::LogIndex;
 
 impl Node {
     /// Requests a linearizable read and returns its ID. The ID appears later in `Output::reads`, or in
@@ -26,24 +20,9 @@ impl Node {
         self.requests.last_read + 1
     }
 
-    /// The newest read that only waits for committed entries of the log, and the leases to which those attach keys.
-    /// `None` if they change a permission, or are too many to tell.
-    pub(crate) fn leases_attached_before_read(&self) -> Option<(u64, BTreeSet<i64>)> {
-        let mut reads = self.requests.reads.iter().rev();
-        let &(read, index) = reads.find(|(_, index)| *index <= self.raft.commit_index())?;
-        let (mut leases, mut bytes) = (BTreeSet::new(), 0);
-        let mut next = self.applier.applied_index() + 1;
-        for entry in self.raft.unapplied().take_while(|entry| entry.index <= index) {
-            next += u64::from(entry.index.0 == next);
-            if entry.kind == EntryKind::Normal {
-                bytes += attached::collect(&entry.data, &mut leases)?;
-            }
-            if bytes > SEARCHED_BYTES_MAX {
-                return None;
-            }
-        }
-        // A snapshot may stand for some of the entries.
-        (next > index.0).then_some((read, leases))
+    /// The ID and the index of each read that the leader has confirmed, and that waits for entries to be applied.
+    pub(crate) fn confirmed_reads(&self) -> impl DoubleEndedIterator<Item = (u64, u64)> {
+        self.requests.reads.iter().map(|(read, index)| (*read, index.0))
     }
 
     pub(in crate::node) fn serve_reads(&mut self, output: &mut Output) {

@@ -215,48 +215,51 @@ fn role_cannot_grow_beyond_its_limit_but_its_permissions_can_be_lowered() {
 }
 
 #[test]
-fn renewal_passes_a_long_entry_unless_a_later_one_may_change_its_permission() {
-    for attaches in [false, true] {
+fn renewal_passes_a_long_entry_unless_a_later_one_may_take_its_permission() {
+    let puts_with = |lease: i64, keys: Vec<String>| {
+        let put = |key: String| pb::PutRequest { key: key.into(), lease, ..Default::default() };
+        let op =
+            |key| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(key))) };
+        let txn =
+            pb::TxnRequest { success: keys.into_iter().map(op).collect(), ..Default::default() };
+        (Kind::Txn as u32, txn.encode_to_vec())
+    };
+    let puts = |keys| puts_with(7, keys);
+    let own = |count: usize| Vec::from_iter((0..count).map(|at| format!("w{at}")));
+    let delete_user = |name: &str| {
+        let request = pb::AuthUserDeleteRequest { name: name.to_owned() };
+        (crate::auth::Kind::UserDelete as u32, request.encode_to_vec())
+    };
+    for ((field, request), error) in [
+        (puts(own(1)), ""),
+        (puts(own(100)), ""),
+        (delete_user("other"), ""),
+        (puts(vec!["secret".to_owned()]), DENIED),
+        (puts([own(100), vec!["x".to_owned()]].concat()), DENIED),
+        (delete_user("u"), "etcdserver: invalid auth token"),
+    ] {
         let mut world = World::new();
         world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
-        for batch in 0..60 {
-            let put =
-                |at| pb::PutRequest { key: format!("k{batch}/{at}").into(), ..Default::default() };
-            let op =
-                |at| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(at))) };
-            world.ok(
-                "KV/Txn",
-                &pb::TxnRequest { success: (0..500).map(op).collect(), ..Default::default() },
-            );
-        }
         let node = world.fixture.server.node_mut();
         node.set_slices(crate::apply::Slices { compared_keys: 1, weight_min: 1, cost: 1 });
-        // Proposed directly, because the scheduler would hold the put back.
-        let root = node.applier.auth.root();
-        let delete =
-            pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
-        let put = pb::PutRequest {
-            key: "secret".into(),
-            lease: 7 + i64::from(!attaches),
-            ..Default::default()
-        };
-        for (kind, request) in
-            [(Kind::DeleteRange, delete.encode_to_vec()), (Kind::Put, put.encode_to_vec())]
-        {
-            node.propose_for(root.as_ref(), kind as u32, &request).unwrap();
+        // Proposed directly, because the scheduler would hold writes back.
+        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+        let (key, range_end) = ("k".into(), "l".into());
+        let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }];
+        let long = pb::TxnRequest { compare, ..Default::default() }.encode_to_vec();
+        let fill = puts_with(0, (0..200).map(|at| format!("k{at}")).collect());
+        for (field, request) in [fill, (Kind::Txn as u32, long), (field, request)] {
+            node.propose_for(Some(&root), field, &request).unwrap();
         }
-        world.fixture.settle();
+        (0..2).for_each(|_| world.fixture.settle());
         let stream = world.open("/etcdserverpb.Lease/LeaseKeepAlive");
         world.user.message(&mut world.fixture, stream, &pb::LeaseKeepAliveRequest { id: 7 }, true);
-        world.fixture.settle();
         world.fixture.now_ms += 30;
         world.fixture.settle();
         world.user.take(&mut world.fixture);
-        assert!(world.fixture.server.node().applier.store.is_suspended());
-        assert_eq!(world.user.status(stream).0, (!attaches).then_some("0"));
-        while world.user.status(stream).0.is_none() {
-            world.settle();
-        }
-        assert_eq!(world.user.status(stream).1, if attaches { DENIED } else { "" });
+        assert_eq!(world.fixture.server.node().unapplied(), 2);
+        assert_eq!(world.user.status(stream).0, error.is_empty().then_some("0"), "{error}");
+        (0..10).for_each(|_| world.settle());
+        assert_eq!(world.user.status(stream).1, error);
     }
 }

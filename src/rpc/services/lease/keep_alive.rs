@@ -90,13 +90,13 @@ impl Core {
             self.conclude_keep_alive(connections, key, Ok(()));
             return Ok(SliceStatus::Finished);
         };
-        let state = self.state_for(lease, batch)?;
+        let state = self.state_for(batch)?;
         if state == State::Old {
             return Ok(SliceStatus::Waits);
         }
         let mut result = Ok(());
-        self.estimate(|core| result = core.renew(connection, stream, lease));
-        if result.is_err() && state == State::Permits {
+        self.estimate(|core| result = core.renew(connection, stream, lease, state));
+        if result.is_err() && state == State::Searched {
             return Ok(SliceStatus::Waits);
         }
         result?;
@@ -146,8 +146,13 @@ impl Core {
         connection: &mut Connection,
         stream: StreamId,
         lease: LeaseId,
+        state: State,
     ) -> Result<(), RpcError> {
-        self.permit_keep_alive(&connection.credentials(stream), lease.0)?;
+        let credentials = &connection.credentials(stream);
+        if state == State::Searched {
+            self.permit_despite_waiting_entries(credentials, lease)?;
+        }
+        self.permit_keep_alive(credentials, lease.0)?;
         let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
         call.next = None;
         if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {

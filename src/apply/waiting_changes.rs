@@ -1,0 +1,125 @@
+//! What the entries that wait to be applied may change about the permission to renew a lease. They are not decoded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use super::Applier;
+use super::envelope::{self, Kind, fields};
+use crate::auth::{Auth, Identity, Kind as AuthKind, Right};
+use crate::lease::LeaseId;
+
+/// The field of a put's key, and of the name in a request about a user or a role.
+const NAME: u32 = 1;
+const PUT_LEASE: u32 = 3;
+const TXN_BRANCHES: [u32; 2] = [2, 3];
+const OPERATION_PUT: u32 = 2;
+const OPERATION_TXN: u32 = 4;
+/// Of a lease with more keys, only the range around them is kept.
+const KEYS_MAX: usize = 16;
+
+/// The first and the last key that may be attached to a lease, and all of them if they are few.
+struct Attached {
+    bounds: (Bytes, Bytes),
+    keys: Option<Vec<Bytes>>,
+}
+
+#[derive(Default)]
+pub struct WaitingChanges {
+    granted: BTreeSet<i64>,
+    attached: BTreeMap<i64, Attached>,
+    /// The names of the users and the roles that may lose something.
+    users: BTreeSet<Bytes>,
+    roles: BTreeSet<Bytes>,
+    enables_auth: bool,
+}
+
+impl WaitingChanges {
+    /// Adds an entry that `applier` has not applied. Returns the number of its operations.
+    pub fn add(&mut self, entry: &Bytes, applier: &Applier) -> usize {
+        let (mut transactions, mut operations) = (Vec::new(), 1);
+        self.granted.extend(envelope::granted_lease(entry));
+        for (field, request) in fields(entry) {
+            let name = || entry.slice_ref(last_name(request));
+            match AuthKind::ALL.iter().find(|kind| **kind as u32 == field) {
+                Some(AuthKind::Enable) => self.enables_auth |= !applier.auth.is_enabled(),
+                Some(
+                    AuthKind::UserDelete | AuthKind::UserChangePassword | AuthKind::UserRevokeRole,
+                ) => {
+                    self.users.insert(name());
+                }
+                Some(
+                    AuthKind::RoleDelete
+                    | AuthKind::RoleGrantPermission
+                    | AuthKind::RoleRevokePermission,
+                ) => {
+                    self.roles.insert(name());
+                }
+                _ if field == Kind::Put as u32 => self.add_put(entry, request, applier),
+                _ if field == Kind::Txn as u32 => transactions.push(request),
+                _ => {}
+            }
+        }
+        while let Some(txn) = transactions.pop() {
+            let branches = fields(txn).filter(|(field, _)| TXN_BRANCHES.contains(field));
+            for (field, request) in branches.flat_map(|(_, operation)| fields(operation)) {
+                operations += 1;
+                match field {
+                    OPERATION_PUT => self.add_put(entry, request, applier),
+                    OPERATION_TXN => transactions.push(request),
+                    _ => {}
+                }
+            }
+        }
+        operations
+    }
+
+    fn add_put(&mut self, entry: &Bytes, put: &[u8], applier: &Applier) {
+        let exists = |id: &i64| applier.lessor.contains(LeaseId(*id)) || self.granted.contains(id);
+        let Some(lease) = lease_of(put).filter(exists) else { return };
+        let key = entry.slice_ref(last_name(put));
+        let new = || Attached { bounds: (key.clone(), key.clone()), keys: Some(Vec::new()) };
+        let Attached { bounds, keys } = self.attached.entry(lease).or_insert_with(new);
+        if key < bounds.0 {
+            bounds.0 = key.clone();
+        } else if key > bounds.1 {
+            bounds.1 = key.clone();
+        }
+        keys.take_if(|keys| keys.len() == KEYS_MAX);
+        keys.iter_mut().for_each(|keys| keys.push(key.clone()));
+    }
+
+    /// Whether `who` keeps a permission to renew `lease` that it has in the state of `auth`.
+    pub fn spare(&self, auth: &Auth, who: &Identity, lease: LeaseId) -> bool {
+        let writes = |key: &Bytes| auth.permits(who, Right::Write, key, b"").is_ok();
+        let writes_all = |it: &Attached| match (&it.keys, &it.bounds) {
+            (Some(keys), _) => keys.iter().all(writes),
+            (None, (first, last)) => auth
+                .permitted_until(who, Right::Write, first)
+                .is_ok_and(|end| end.is_none_or(|end| last < end)),
+        };
+        !self.enables_auth
+            && !self.users.contains(who.user.as_bytes())
+            && !auth.roles_of(&who.user).iter().any(|role| self.roles.contains(role.as_bytes()))
+            && self.attached.get(&lease.0).is_none_or(writes_all)
+    }
+}
+
+/// If a field is repeated, the last one counts.
+fn last_name(request: &[u8]) -> &[u8] {
+    fields(request).filter(|(field, _)| *field == NAME).last().map_or(&[], |(_, name)| name)
+}
+
+fn lease_of(mut put: &[u8]) -> Option<i64> {
+    let mut lease = None;
+    while !put.is_empty() {
+        match decode_key(&mut put).ok()? {
+            (PUT_LEASE, WireType::Varint) => lease = Some(decode_varint(&mut put).ok()? as i64),
+            (field, wire_type) => {
+                skip_field(wire_type, field, &mut put, DecodeContext::default()).ok()?
+            }
+        }
+    }
+    lease
+}
