@@ -144,7 +144,7 @@ impl Applier {
         let result = match request {
             auth::Request::RoleGrantPermission(grant) if envelope::is_exact_grant(entry) => {
                 // The proposer has checked the size, but perhaps with an old state.
-                match self.auth.would_be_too_large(request) {
+                match self.auth.would_be_too_large(request, true) {
                     true => Err(auth::AuthError::NameTooLong),
                     false => self.auth.grant_exactly(grant).map(|()| Vec::new()),
                 }

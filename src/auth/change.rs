@@ -375,15 +375,19 @@ impl Auth {
     }
 
     /// Whether a request would make a role or a user too large.
-    pub(crate) fn would_be_too_large(&self, request: &Request) -> bool {
+    pub(crate) fn would_be_too_large(&self, request: &Request, is_exact: bool) -> bool {
         let bytes = match request {
             Request::RoleGrantPermission(AuthRoleGrantPermissionRequest {
                 name,
                 perm: Some(given),
             }) => {
                 let role = self.roles.get(name);
-                // A permission can always be lowered.
-                role.filter(|role| !role.key_permission.iter().any(|it| is_same_range(it, given)))
+                let replaces = |role: &authpb::Role| {
+                    let same_key = role.key_permission.iter().filter(|it| it.key == given.key);
+                    let mut compared = same_key.take(if is_exact { usize::MAX } else { 1 });
+                    compared.any(|it| it.range_end == given.range_end)
+                };
+                role.filter(|role| !replaces(role))
                     .map(|role| role.encoded_len() + given.encoded_len())
             }
             Request::UserGrantRole(grant) => {

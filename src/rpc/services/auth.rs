@@ -216,7 +216,7 @@ impl Core {
         let Ok(Some(request)) = auth::Request::decode(kind as u32, message.clone()) else {
             return error::MALFORMED_MESSAGE.into();
         };
-        if self.node.applier.auth.would_be_too_large(&request) {
+        if self.node.applier.auth.would_be_too_large(&request, self.node.grants_exactly()) {
             // Only an administrator may learn something about the roles.
             attempt!(self.admit_request(credentials, &request));
             return error::REQUEST_TOO_LARGE.into();

@@ -212,6 +212,18 @@ fn role_cannot_grow_beyond_its_limit_but_its_permissions_can_be_lowered() {
     assert_eq!(world.root.status(stream), (Some("3"), "etcdserver: request is too large"));
     assert_eq!(world.fixture.server.node().applier.applied_index(), applied);
     world.ok("Auth/RoleGrantPermission", &grant(Type::Read, &long(0), ""));
+    // With members of etcd, a repeated grant can be appended.
+    let short = |end: &str| grant(Type::Read, "s", end);
+    let repeated = short(&"t".repeat(500_000));
+    [&short(""), &repeated].into_iter().for_each(|it| _ = world.ok("Auth/RoleGrantPermission", it));
+    let (auth, request) = (
+        &world.fixture.server.node().applier.auth,
+        crate::auth::Request::RoleGrantPermission(repeated),
+    );
+    assert_eq!(
+        [true, false].map(|is_exact| auth.would_be_too_large(&request, is_exact)),
+        [false, true]
+    );
 }
 
 #[test]
