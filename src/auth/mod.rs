@@ -152,9 +152,15 @@ impl Auth {
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         self.users.values_mut().for_each(|user| user.added = self.revision);
         for (name, then) in &former.users {
-            match self.users.get_mut(name) {
-                Some(now) if now.stored.password == then.stored.password => now.added = then.added,
-                _ => self.tokens.drop_user(name),
+            let now = self.users.get_mut(name);
+            let has_password =
+                now.as_ref().is_some_and(|now| now.stored.password == then.stored.password);
+            if !has_password {
+                self.tokens.drop_user(name);
+            }
+            // Another user of this name would have needed a deletion, an addition and a role.
+            if let Some(now) = now.filter(|_| has_password || self.revision < former.revision + 3) {
+                now.added = then.added;
             }
         }
         self.tokens.set_enabled(self.is_enabled);

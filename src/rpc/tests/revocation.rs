@@ -188,6 +188,19 @@ fn watcher_without_a_user_ends_when_authentication_is_enabled() {
 }
 
 #[test]
+fn stream_keeps_its_user_while_authentication_is_disabled() {
+    let mut world = World::new();
+    let stream = world.watch(&["a"]);
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    let create = pb::WatchCreateRequest { key: "secret".into(), ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, stream, &request, false);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["a", "secret"]);
+    assert_eq!(world.watched(stream), [[0], [1]]);
+}
+
+#[test]
 fn lowered_permission_replaces_the_former_one() {
     let mut world = World::new();
     let grants = [(Type::Read, ""), (Type::Readwrite, "q"), (Type::Read, "q")];

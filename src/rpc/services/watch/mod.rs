@@ -330,7 +330,7 @@ impl Core {
             Err(reason) => return refused(reason),
         };
         // The earlier watchers are checked, or this request would have waited.
-        call.access = self.granted_access(credentials);
+        call.access.renew(self.granted_access(credentials));
         if call.watchers.is_empty() {
             self.watch.revocations.streams.insert(stream);
         }

@@ -42,6 +42,11 @@ impl Access {
             || self.who.as_ref().is_some_and(|who| auth.is_unchanged(&who.user, self.checked))
     }
 
+    /// Takes over a later check. One without authentication keeps the user.
+    pub(super) fn renew(&mut self, later: Access) {
+        *self = Access { who: later.who.or(self.who.take()), ..later };
+    }
+
     pub fn reads(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> bool {
         !auth.is_enabled()
             || self.who.as_ref().is_some_and(|who| auth.still_reads(who, key, range_end))
