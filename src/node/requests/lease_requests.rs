@@ -65,6 +65,8 @@ struct Pending {
     since_ms: u64,
     /// The time at which to send the request to the leader again.
     retry_ms: u64,
+    /// Whether it is a renewal that began without authentication, and so without a check.
+    is_unchecked: bool,
 }
 
 #[derive(Default)]
@@ -164,6 +166,8 @@ impl Node {
 
     fn start_lease_request(&mut self, kind: RequestKind, lease: LeaseId) -> u64 {
         let (from, now_ms) = (self.raft.id(), self.now_ms);
+        let is_unchecked = kind == RequestKind::Renew && !self.may_have_auth();
+        self.announce_auth();
         let leases = &mut self.requests.leases;
         leases.last_number += 1;
         let number = leases.last_number;
@@ -172,7 +176,7 @@ impl Node {
             return number;
         }
         let request = LeaseRequest { from, number, kind, lease };
-        let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms };
+        let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms, is_unchecked };
         leases.pending.insert(number, pending);
         // Without a leader this sends nothing, and the request waits for its retry.
         self.forward_lease_request(number);
@@ -185,6 +189,9 @@ impl Node {
         let Some(pending) = self.requests.leases.pending.get_mut(&number) else { return };
         pending.retry_ms = self.now_ms + LEASE_RETRY_MS;
         let request = pending.request;
+        if pending.is_unchecked && self.may_have_auth() {
+            return self.complete_lease_request(number, LeaseResponse::Lost);
+        }
         let LeaseId(lease) = request.lease;
         match self.raft.leader() {
             // The leader's own requests need the confirmation of its leadership too.
@@ -223,6 +230,13 @@ impl Node {
     }
 
     fn accept_lease_request(&mut self, request: LeaseRequest) {
+        // A lagging follower has checked no permission.
+        if request.kind == RequestKind::Renew
+            && self.applier.auth.is_enabled()
+            && self.status_of(request.from).is_some_and(|status| !status.has_auth)
+        {
+            return;
+        }
         // Dropping a request is safe, because its sender retries.
         if self.raft.is_leader() && self.requests.leases.new.len() < LEASE_REQUESTS_MAX {
             self.requests.leases.new.push(request);
@@ -414,14 +428,18 @@ impl Node {
         }
     }
 
+    /// Tells the peers, before the next message, whether authentication is enabled here.
+    fn announce_auth(&mut self) {
+        if self.status().has_auth != self.applier.auth.is_enabled() {
+            self.renew_status();
+        }
+    }
+
     fn send_lease_response(&mut self, request: LeaseRequest, response: LeaseResponse) {
         if request.from == self.raft.id() {
             return self.complete_lease_request(request.number, response);
         }
-        // A lagging follower must learn that it should have authorized the request.
-        if self.status().has_auth != self.applier.auth.is_enabled() {
-            self.renew_status();
-        }
+        self.announce_auth();
         let (context, LeaseId(lease)) = (request.number, request.lease);
         let message = match response {
             LeaseResponse::Renewed { ttl_s } => PeerMessage::LeaseRenewed { context, lease, ttl_s },
