@@ -14,7 +14,7 @@ use super::error::{self, RpcError};
 use super::method::Method;
 use super::services::cluster;
 use super::traffic::client::Client;
-use super::transport::connection::{Caller, ConnId, Connection, Connections, StreamKey};
+use super::transport::connection::{Call, Caller, ConnId, Connection, Connections, StreamKey};
 use super::{Core, Server, limits};
 use crate::apply::ApplyError;
 use crate::auth::access::{self, Need, Visit};
@@ -185,6 +185,8 @@ impl Connection {
 pub struct Parked {
     index: u64,
     until_ms: u64,
+    /// Its buffered input.
+    bytes: usize,
     pub has_ended: bool,
 }
 
@@ -214,16 +216,26 @@ impl Server {
             return false;
         }
         let key = StreamKey::new(id, stream);
-        // Each DATA frame of a parked call comes through here, and must not extend its wait.
-        if core.auth.parked.contains_key(&key) {
-            return true;
-        }
-        // Anyone can invent a token with a future index. Beyond the limit, the token is checked without waiting.
-        if core.auth.parked.len() >= limits::PENDING_READS_MAX {
+        let decoder = connection.calls.get_mut(&stream).and_then(Call::decoder);
+        let (bytes, auth) = (decoder.map_or(0, |it| it.buffered_bytes()), &mut core.auth);
+        // Anyone can invent a token with a future index. Beyond the limits, the token is checked without waiting.
+        if auth.parked.len() >= limits::PENDING_READS_MAX && !auth.parked.contains_key(&key) {
             return false;
         }
+        // Each DATA frame of a parked call comes through here, and must not extend its wait.
         let until_ms = core.now_ms + core.options.request_timeout_ms;
-        core.auth.parked.insert(key, Parked { index, until_ms, has_ended: false });
+        let parked = auth.parked.entry(key).or_insert(Parked {
+            index,
+            until_ms,
+            bytes: 0,
+            has_ended: false,
+        });
+        auth.parked_bytes += bytes.saturating_sub(std::mem::replace(&mut parked.bytes, bytes));
+        if bytes > limits::CALL_BYTES
+            && auth.parked_bytes > core.node.memory_budget().client_share(limits::PARKED_BYTES_MAX)
+        {
+            (parked.until_ms, core.needs_turn) = (0, true);
+        }
         true
     }
 
@@ -231,6 +243,7 @@ impl Server {
     /// member has applied the log entry of the login that created the token, or once the wait has timed out.
     pub(super) fn resume_parked(&mut self) {
         let core = &mut self.core;
+        core.auth.parked_bytes = core.auth.parked.values().map(|it| it.bytes).sum();
         if core.auth.parked.is_empty() {
             return;
         }

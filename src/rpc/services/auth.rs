@@ -128,6 +128,8 @@ pub(crate) struct Service {
     pub verified: Verified,
     /// Calls that wait until this member has applied the log entry of the login that created their auth token.
     pub parked: BTreeMap<StreamKey, Parked>,
+    /// Their input, and that of the calls that have left since the last turn.
+    pub parked_bytes: usize,
 }
 
 impl Server {

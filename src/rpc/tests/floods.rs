@@ -607,3 +607,21 @@ fn connection_whose_calls_pile_up_leaves_the_crowd_of_modest_ones() {
     (0..40).for_each(|_| flood.call(1, PUT, &put("a", vec![])));
     assert!(flood.expect_turns_until(|it| it.open.iter().filter(|it| it.0 == 1).count() < 35) < 50);
 }
+
+#[test]
+fn requests_with_an_invented_token_keep_a_limited_amount_of_memory() {
+    let mut fixture = Fixture::ready();
+    fixture.secure();
+    let mut peers = Vec::from_iter((0..50).map(|_| fixture.connect()));
+    for peer in &mut peers {
+        for _ in 0..10 {
+            let stream = peer.open(&mut fixture, PUT, &[(b"token", b"abcdefghijklmnop.999999")]);
+            peer.message(&mut fixture, stream, &put("k", vec![b'v'; 60_000]), true);
+        }
+        fixture.settle();
+    }
+    peers.iter_mut().for_each(|peer| peer.take(&mut fixture));
+    let answers = peers.iter().flat_map(|peer| peer.answers.values());
+    let waiting = 500 - answers.filter(|it| it.text == "etcdserver: invalid auth token").count();
+    assert!((1..=limits::PARKED_BYTES_MAX / 60_000).contains(&waiting), "{waiting}");
+}
