@@ -12,6 +12,10 @@ use crate::h2::StreamId;
 use crate::rpc::limits;
 use crate::rpc::transport::backpressure::share::{Share, Total};
 
+/// An entry of this cost keeps other costly ones out until it is committed. A higher estimate would change nothing, but
+/// would delay the next cheap writes.
+const APPLIED_COST_MAX: u64 = 4 * limits::WRITE_WINDOW_COST;
+
 #[derive(Default)]
 pub struct Flow {
     jobs: BTreeMap<StreamId, Box<Job>>,
@@ -149,19 +153,20 @@ impl Flows {
             || self.large_messages.is_beyond_fair_share()
     }
 
-    /// Estimates the cost of a write of this many bytes from the earlier ones of its class.
+    /// Estimates the cost of a write of this many bytes and ranges from the earlier ones of its class.
     #[inline]
-    pub fn estimate(&self, class: Class, bytes: usize) -> u32 {
-        let unknown =
-            if class == Class::Write { limits::CALL_COST } else { limits::UNKNOWN_WRITE_COST };
+    pub fn estimate(&self, class: Class, bytes: usize, ranges: u16) -> u32 {
+        let unknown = match class {
+            Class::Write => limits::CALL_COST,
+            _ => (limits::UNKNOWN_WRITE_COST * u64::from(ranges.max(1))).min(APPLIED_COST_MAX),
+        };
         let applied = self.get(class).applied_cost.map_or(unknown, u64::from);
         (limits::CALL_COST + applied.max(bytes as u64)).try_into().unwrap_or(u32::MAX)
     }
 
     #[inline]
     pub fn note_applied(&mut self, class: Class, cost: u64) {
-        // A higher estimate would change nothing, but would delay the next cheap writes.
-        let cost = cost.min(limits::WRITE_WINDOW_COST) as u32;
+        let cost = cost.min(APPLIED_COST_MAX) as u32;
         let average = &mut self.get_mut(class).applied_cost;
         *average = Some(average.map_or(cost, |it| it - it / 4 + cost / 4));
     }

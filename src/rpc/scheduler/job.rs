@@ -119,6 +119,18 @@ pub fn is_cheap(txn: &TxnRequest) -> bool {
         && txn.success.iter().chain(&txn.failure).all(is_single)
 }
 
+/// The number of compares and operations of `txn` that name a range. Each may take any time.
+pub fn ranges(txn: &TxnRequest) -> usize {
+    let of_op = |op: &RequestOp| match &op.request {
+        Some(Request::RequestRange(range)) => usize::from(!range.range_end.is_empty()),
+        Some(Request::RequestDeleteRange(delete)) => usize::from(!delete.range_end.is_empty()),
+        Some(Request::RequestTxn(nested)) => ranges(nested),
+        Some(Request::RequestPut(_)) | None => 0,
+    };
+    let compares = txn.compare.iter().filter(|it| !it.range_end.is_empty()).count();
+    compares + txn.success.iter().chain(&txn.failure).map(of_op).sum::<usize>()
+}
+
 pub enum Work {
     /// A request that has not reached its handler.
     Call(Bytes, Option<DecodedRequest>),

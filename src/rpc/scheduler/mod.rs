@@ -301,7 +301,9 @@ impl Core {
             return self.measure(|core| core.serve(connections, caller, message, decoded));
         }
         let Some(connection) = connections.get(caller.connection) else { return 0 };
-        (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
+        let ranges = decoded.as_ref().map_or(0, |it| it.ranges);
+        (caller.class, caller.cost) =
+            (class, connection.flows.estimate(class, message.len(), ranges));
         let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
         // Proposing a cheap write only copies it.
         let lap = (!is_cheap).then(|| self.node.start_lap());

@@ -625,3 +625,15 @@ fn requests_with_an_invented_token_keep_a_limited_amount_of_memory() {
     let waiting = 500 - answers.filter(|it| it.text == "etcdserver: invalid auth token").count();
     assert!((1..=limits::PARKED_BYTES_MAX / 60_000).contains(&waiting), "{waiting}");
 }
+
+#[test]
+fn transactions_of_new_connections_with_many_ranges_enter_the_log_one_by_one() {
+    let mut flood = Flood::new(20);
+    let range = Compare { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
+    let success = vec![op(Request::RequestPut(put("own", Vec::new())))];
+    let txn = TxnRequest { compare: vec![range; 127], success, ..Default::default() };
+    (0..20).for_each(|peer| flood.call(peer, TXN, &txn));
+    flood.fixture.turn();
+    assert_eq!(flood.fixture.server.core.proposals.len(), 1);
+    flood.finish();
+}

@@ -24,6 +24,8 @@ pub struct DecodedRequest {
     pub is_cheap: bool,
     /// The compares and operations of a transaction that were decoded.
     pub parts: u32,
+    /// Those of them that name a range.
+    pub ranges: u16,
     pub request: Result<ValidRequest, RpcError>,
 }
 
@@ -62,7 +64,7 @@ impl DecodedRequest {
                 return DecodedRequest::of_txn(message, txn_ops_max, limit);
             }
         };
-        DecodedRequest { cost, is_cheap, parts: 0, request }
+        DecodedRequest { cost, is_cheap, parts: 0, ranges: 0, request }
     }
 
     /// Decodes and validates a [`ValidRequest::LongTxn`], when the scheduler has chosen it.
@@ -79,18 +81,22 @@ impl DecodedRequest {
     ) -> DecodedRequest {
         let parts_max = parts_max.min(u32::MAX as usize);
         let (mut cost, mut is_cheap, mut parts) = (0, false, parts_max.min(message.len()));
+        let mut ranges = 0;
         let request = match decode_txn_up_to(message, parts_max) {
             Err(_) => Err(error::MALFORMED_MESSAGE),
             Ok(None) => at_limit,
             Ok(Some((txn, count))) => {
                 (cost, is_cheap, parts) = (cost::txn(&txn), job::is_cheap(&txn), count);
+                if !is_cheap {
+                    ranges = job::ranges(&txn).try_into().unwrap_or(u16::MAX);
+                }
                 validate::txn(&txn, txn_ops_max).map(|()| match is_read_only(&txn) {
                     true => ValidRequest::ReadOnly(txn),
                     false => ValidRequest::Write(Kind::Txn),
                 })
             }
         };
-        DecodedRequest { cost, is_cheap, parts: parts as u32, request }
+        DecodedRequest { cost, is_cheap, parts: parts as u32, ranges, request }
     }
 
     /// The memory of the decoded compares and operations, if they are kept.
