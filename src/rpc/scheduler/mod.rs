@@ -232,12 +232,18 @@ impl Core {
             && self.may_propose()
     }
 
+    /// Whether writes must trickle, because the store or the watchers are behind.
+    #[inline]
+    fn is_choked(&self) -> bool {
+        self.node.is_choked() || self.watch.is_late()
+    }
+
     #[inline]
     fn may_propose(&self) -> bool {
         // While the store is behind, one cheap write a millisecond keeps the modest clients going.
         let may_trickle =
             || self.scheduler.window.may_trickle(self.now_ms) && !self.node.is_overrun();
-        self.node.has_free_proposals() && (!self.node.is_choked() || may_trickle())
+        self.node.has_free_proposals() && (!self.is_choked() || may_trickle())
     }
 
     /// The reason why the next call of one flow cannot start, although those of others may.
@@ -251,7 +257,7 @@ impl Core {
             return Some(Resource::Output);
         }
         let is_throttled =
-            || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.node.is_choked();
+            || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.is_choked();
         let is_held = match class {
             Class::Read | Class::Scan => {
                 let is_cold = || connection.page_load.is_some_and(|it| self.node.has_page_load(it));

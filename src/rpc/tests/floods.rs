@@ -637,3 +637,38 @@ fn transactions_of_new_connections_with_many_ranges_enter_the_log_one_by_one() {
     assert_eq!(flood.fixture.server.core.proposals.len(), 1);
     flood.finish();
 }
+
+#[test]
+fn writes_wait_while_their_events_are_late() {
+    use crate::mvcc::watch::{KeyRange, NewWatcher};
+    use crate::rpc::transport::connection::StreamKey;
+    let mut flood = Flood::new(4);
+    let stream = StreamKey::new(flood.peers[0].id, crate::h2::StreamId(1));
+    for id in 0..4_000 {
+        let range = KeyRange::new("key/".into(), "key0".into());
+        let (no_put, no_delete, prev_kv, fragment) = (true, false, false, false);
+        let watcher = NewWatcher {
+            stream,
+            id,
+            range,
+            start_revision: 0,
+            no_put,
+            no_delete,
+            prev_kv,
+            fragment,
+        };
+        flood.fixture.server.core.watch.hub.create(watcher, 1);
+    }
+    let success =
+        Vec::from_iter((0..128).map(|n| op(Request::RequestPut(put(&format!("key/{n}"), vec![])))));
+    let txn = TxnRequest { success, ..Default::default() };
+    (0..600).for_each(|n| flood.call(n % 4, TXN, &txn));
+    let mut most = 0;
+    for _ in 0..300 {
+        flood.fixture.turn();
+        flood.fixture.finish_log_write();
+        let core = &flood.fixture.server.core;
+        most = most.max(core.node.applier.mvcc.current_revision() - core.watch.hub.notified());
+    }
+    assert!((1..250).contains(&most), "{most} revisions");
+}

@@ -59,6 +59,9 @@ const NOTIFIED_PER_TURN: usize = 5_000;
 /// A stream that has no room for them is tried again after this time.
 const NOTIFY_RETRY_MS: u64 = 100;
 
+/// Live events are late if a revision has waited for this many turns.
+const LATE_TURNS: u32 = 12;
+
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -191,6 +194,8 @@ pub(crate) struct Service {
     backlogs: Backlogs,
     /// The watchers of ended streams that are not cancelled yet.
     ended: Vec<IntoValues<i64, Watching>>,
+    /// A revision that the synced watchers wait for, and for how many turns.
+    awaited: (i64, u32),
     pub revocations: revocation::Revocations,
     pub early: early_progress::EarlyProgress,
 }
@@ -203,9 +208,26 @@ impl Service {
             is_behind: false,
             backlogs: Backlogs::new(),
             ended: Vec::new(),
+            awaited: (revision, 0),
             revocations: Default::default(),
             early: Default::default(),
         }
+    }
+
+    /// Whether entries are applied faster than their events are delivered.
+    #[inline]
+    pub fn is_late(&self) -> bool {
+        self.awaited.1 >= LATE_TURNS
+    }
+
+    fn note_delivery(&mut self, current: i64) {
+        let ((revision, turns), notified) = (self.awaited, self.hub.notified());
+        self.awaited = match notified {
+            _ if notified >= current => (current, 0),
+            // It stays late until it has caught up.
+            _ if notified >= revision && !self.is_late() => (current, 0),
+            _ => (revision, turns.saturating_add(1)),
+        };
     }
 }
 
@@ -415,6 +437,7 @@ impl Core {
         }
         // Compaction may now remove the revisions that all synced watchers have been notified of.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
+        self.watch.note_delivery(self.node.applier.mvcc.current_revision());
         // Pin their read views in this iteration, before a compaction can remove the events.
         for key in long {
             self.start_large_watch_response(connections, key);
