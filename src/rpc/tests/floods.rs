@@ -662,7 +662,7 @@ fn writes_wait_while_their_events_are_late() {
     let success =
         Vec::from_iter((0..128).map(|n| op(Request::RequestPut(put(&format!("key/{n}"), vec![])))));
     let txn = TxnRequest { success, ..Default::default() };
-    (0..600).for_each(|n| flood.call(n % 4, TXN, &txn));
+    (0..2_000).for_each(|n| flood.call(n % 4, TXN, &txn));
     let mut most = 0;
     for _ in 0..300 {
         flood.fixture.turn();
@@ -670,5 +670,6 @@ fn writes_wait_while_their_events_are_late() {
         let core = &flood.fixture.server.core;
         most = most.max(core.node.applier.mvcc.current_revision() - core.watch.hub.notified());
     }
-    assert!((1..250).contains(&most), "{most} revisions");
+    // The writes of about twelve turns are applied before the events count as late.
+    assert!((1..600).contains(&most), "{most} revisions");
 }

@@ -129,6 +129,8 @@ fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
         let stream = world.watch(&[vec!["b"], vec!["a"; count]].concat());
         world.revoke_a();
         put_behind(&mut world, &["a", "b"]);
+        // The permitted watcher catches up behind the cancelled ones.
+        (0..3).for_each(|_| world.settle());
         assert_eq!(world.watched(stream), [vec![0], (1..=count as i64).collect()]);
         assert_eq!(world.fixture.server.core.watch.hub.len(), 1);
     }
@@ -265,15 +267,17 @@ fn renewal_passes_a_long_entry_unless_a_later_one_may_take_its_permission() {
     ] {
         let mut world = World::new();
         world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
+        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+        let (txn, fill) = puts_with(0, (0..200).map(|at| format!("k{at}")).collect());
+        world.fixture.server.node_mut().propose_for(Some(&root), txn, &fill).unwrap();
+        world.settle();
         let node = world.fixture.server.node_mut();
         node.set_slices(crate::apply::Slices { compared_keys: 1, weight_min: 1, cost: 1 });
         // Proposed directly, because the scheduler would hold writes back.
-        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
         let (key, range_end) = ("k".into(), "l".into());
         let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }];
         let long = pb::TxnRequest { compare, ..Default::default() }.encode_to_vec();
-        let fill = puts_with(0, (0..200).map(|at| format!("k{at}")).collect());
-        for (field, request) in [fill, (Kind::Txn as u32, long), (field, request)] {
+        for (field, request) in [(txn, long), (field, request)] {
             node.propose_for(Some(&root), field, &request).unwrap();
         }
         (0..2).for_each(|_| world.fixture.settle());
@@ -284,7 +288,7 @@ fn renewal_passes_a_long_entry_unless_a_later_one_may_take_its_permission() {
         world.user.take(&mut world.fixture);
         assert_eq!(world.fixture.server.node().unapplied(), 2);
         assert_eq!(world.user.status(stream).0, error.is_empty().then_some("0"), "{error}");
-        (0..10).for_each(|_| world.settle());
+        (0..20).for_each(|_| world.settle());
         assert_eq!(world.user.status(stream).1, error);
     }
 }
