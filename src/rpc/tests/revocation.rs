@@ -162,6 +162,16 @@ fn streams_end_if_their_user_is_deleted_and_added_again_at_once() {
 }
 
 #[test]
+fn watch_goes_on_when_users_are_loaded_again_after_an_unrelated_change() {
+    let mut world = World::new();
+    let stream = world.watch(&["a"]);
+    world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "other".to_owned() });
+    world.fixture.server.node_mut().applier.auth.loaded();
+    put_behind(&mut world, &["a"]);
+    assert_eq!(world.watched(stream), [vec![0], vec![]]);
+}
+
+#[test]
 fn streams_outlive_their_token() {
     let mut world = World::new();
     world.put("a/1");

@@ -118,9 +118,11 @@ impl Core {
         checks: &mut usize,
     ) -> bool {
         let Some((connection, stream)) = connections.stream(key) else { return true };
+        let revision = self.auth_revision();
         match connection.calls.get_mut(&stream) {
             Some(Call::Watch(call)) if call.access.is_current(&self.node.applier.auth) => {
-                call.access.rest = None;
+                // A snapshot forgets which users were unchanged, and need not begin another pass.
+                (call.access.checked, call.access.rest) = (revision, None);
                 true
             }
             // No message can be sent in the middle of that response, whose events are older than the change.
