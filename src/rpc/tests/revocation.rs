@@ -196,7 +196,10 @@ fn watcher_without_a_user_ends_when_authentication_is_enabled() {
     let stream = world.watch(&["a"]);
     world.fixture.secure();
     world.settle();
-    assert_eq!(world.watched(stream), [vec![], vec![0]]);
+    put_behind(&mut world, &["a"]);
+    assert!(world.watched(stream).iter().all(Vec::is_empty));
+    assert_eq!(world.user.status(stream).0, Some("14"));
+    assert_eq!(world.fixture.server.core.watch.hub.len(), 0);
 }
 
 #[test]

@@ -8,10 +8,11 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use super::{Control, WatchCall};
 use crate::auth::{Auth, Identity};
+use crate::grpc::Code;
 use crate::h2::StreamId;
 use crate::rpc::Core;
 use crate::rpc::access::{Credentials, watch_reason};
-use crate::rpc::error;
+use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
 
@@ -21,6 +22,10 @@ const CHECKS_PER_TURN: usize = 2_000;
 const CHECK_BYTES: usize = 4 << 10;
 /// A stream in the middle of a large response is tried again after this time.
 const RETRY_MS: u64 = 100;
+
+/// No client has a token before authentication is enabled. After this code, it logs in and resumes its watchers.
+const LOGIN_NEEDED: RpcError =
+    RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
 
 /// Who reads a stream, and when that was last permitted.
 #[derive(Default)]
@@ -80,7 +85,8 @@ impl Core {
     /// Finds the user of a stream that began before authentication was enabled. It may have a certificate.
     pub(crate) fn identify_access(&mut self, access: &mut Access, credentials: &Credentials) {
         if access.who.is_none() {
-            access.who = self.granted_access(credentials).who;
+            // A JWT keeps its revision: it may belong to a former user of that name.
+            access.who = self.identity(credentials).ok().flatten().map(Box::new);
         }
     }
 
@@ -130,9 +136,18 @@ impl Core {
                 self.watch.revocations.retry_ms = Some(self.now_ms + RETRY_MS);
                 true
             }
-            Some(Call::Watch(_)) => connections
-                .touch_stream(key)
-                .is_none_or(|(connection, stream)| self.check_watchers(connection, stream, checks)),
+            Some(Call::Watch(_)) => {
+                let Some((connection, _)) = connections.touch_stream(key) else { return true };
+                let credentials = &connection.credentials(stream);
+                if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
+                    self.identify_access(&mut call.access, credentials);
+                    if call.access.who.is_none() && !call.watchers.is_empty() {
+                        self.fail(connections, key.connection, stream, LOGIN_NEEDED);
+                        return true;
+                    }
+                }
+                self.check_watchers(connection, stream, checks)
+            }
             _ => {
                 self.check_observer(connections, key);
                 true
@@ -147,10 +162,8 @@ impl Core {
         stream: StreamId,
         checks: &mut usize,
     ) -> bool {
-        let credentials = &connection.credentials(stream);
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return true };
         let WatchCall { access, watchers, bytes, .. } = &mut **call;
-        self.identify_access(access, credentials);
         let (revision, from) = access.rest.take().unwrap_or((self.auth_revision(), i64::MIN));
         let mut denied = Vec::new();
         for (id, watching) in watchers.range(from..) {
