@@ -197,8 +197,16 @@ pub(crate) fn is_alarm(entry: &[u8]) -> bool {
     request_of(entry, Kind::Alarm).is_some()
 }
 
-pub(crate) fn mark_exact_grant(entry: &mut Vec<u8>) {
-    prost::encoding::bytes::encode(EXACT_GRANT_FIELD, &Vec::new(), entry);
+/// `members` are those that the proposer knows to run ringd.
+pub(crate) fn mark_exact_grant(entry: &mut Vec<u8>, members: impl Iterator<Item = u64>) {
+    let ids = Vec::from_iter(members.flat_map(u64::to_le_bytes));
+    prost::encoding::bytes::encode(EXACT_GRANT_FIELD, &ids, entry);
+}
+
+/// The members that the mark of an exact grant names. `None` for all other entries.
+pub(crate) fn members_of_exact_grant(entry: &[u8]) -> Option<Vec<u64>> {
+    let (ids, _) = field_of(entry, EXACT_GRANT_FIELD)?.as_chunks();
+    Some(ids.iter().copied().map(u64::from_le_bytes).collect())
 }
 
 pub(super) fn is_exact_grant(entry: &[u8]) -> bool {

@@ -63,6 +63,19 @@ impl Node {
         self.applier.level >= version::EXACT_GRANTS && !self.may_have_etcd_members()
     }
 
+    /// Whether `entry` is an exact grant that could reach an etcd member. Its proposer may lag, so the leader decides.
+    pub(in crate::node) fn is_unsafe_grant(&self, entry: &[u8]) -> bool {
+        envelope::members_of_exact_grant(entry).is_some_and(|known| {
+            self.etcd_members() > 0
+                || self.applier.cluster.members().any(|member| !known.contains(&member.id))
+                || self.is_changing_members()
+        })
+    }
+
+    fn is_changing_members(&self) -> bool {
+        self.raft.unapplied().any(|entry| entry.kind == EntryKind::ConfChange)
+    }
+
     /// Whether a member is known to run etcd or a release without exact grants.
     pub(crate) fn has_members_without_exact_grants(&self) -> bool {
         let is_member = |id: &u64| self.applier.cluster.member(*id).is_some();
@@ -113,8 +126,7 @@ impl Node {
     /// Whether this leader may raise the cluster feature level now. It may not during a membership change, because a
     /// new member has not yet announced which level it supports.
     fn may_raise_level(&self) -> bool {
-        let is_changing = || self.raft.unapplied().any(|entry| entry.kind == EntryKind::ConfChange);
-        self.raft.is_accepting() && self.is_caught_up() && !is_changing()
+        self.raft.is_accepting() && self.is_caught_up() && !self.is_changing_members()
     }
 
     fn raise_level(&mut self) {

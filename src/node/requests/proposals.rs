@@ -328,7 +328,7 @@ impl Node {
         }
         // Mark after the size check, so that the extra fields do not count against the client's limit.
         if kind == crate::auth::Kind::RoleGrantPermission as u32 && self.grants_exactly() {
-            envelope::mark_exact_grant(&mut entry);
+            envelope::mark_exact_grant(&mut entry, self.applier.cluster.members().map(|it| it.id));
         }
         let mut entry = entry.into();
         self.omitted_by_etcd().mark(&mut entry);
@@ -428,8 +428,10 @@ impl Node {
         // The history marker must precede every request of a new cluster.
         self.mark_new_history();
         // Fast path for the leader. Membership changes need the checks in `append_change`.
-        let is_taken =
-            kind == EntryKind::Normal && self.raft.is_accepting() && !self.is_log_behind();
+        let is_taken = kind == EntryKind::Normal
+            && self.raft.is_accepting()
+            && !self.is_log_behind()
+            && !self.is_unsafe_grant(&entry);
         if is_taken && self.raft.propose(entry.clone()).is_ok() {
             // Keep the entry: if this leader is deposed before the commit, it is retried with the next leader.
             self.requests.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
@@ -525,7 +527,9 @@ impl Node {
     fn append(&mut self, kind: EntryKind, entry: Bytes) -> Result<(), Refusal> {
         self.mark_new_history();
         match kind {
-            EntryKind::Normal if self.is_log_behind() => Err(Refusal::Later),
+            EntryKind::Normal if self.is_log_behind() || self.is_unsafe_grant(&entry) => {
+                Err(Refusal::Later)
+            }
             EntryKind::Normal => self.raft.propose(entry).map(drop).map_err(refusal_of),
             EntryKind::ConfChange => self.append_change(&entry),
         }

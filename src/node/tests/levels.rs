@@ -170,4 +170,17 @@ fn grants_are_exact_only_from_the_level_that_all_members_support() {
     ask(&mut net, crate::auth::Kind::RoleGrantPermission, grant(0, "q").encode_to_vec());
     net.settle();
     assert_eq!([1, 2, 3].map(|id| writes(&mut net, id)), [false; 3]);
+
+    // A proposer that has missed a new member cannot know that it runs ringd.
+    let node = net.node(leader);
+    let members = Vec::from_iter(node.applier.cluster.members().map(|it| it.id));
+    for (known, is_appended) in [(3, true), (2, false)] {
+        use crate::apply::envelope::{NOBODY, mark_exact_grant, wrap_for};
+        let (id, kind) = (node.fresh_id(), crate::auth::Kind::RoleGrantPermission as u32);
+        let mut entry = wrap_for(NOBODY, id, kind, &grant(1, "q").encode_to_vec());
+        mark_exact_grant(&mut entry, members.iter().copied().take(known));
+        let before = node.raft().unapplied().count();
+        node.submit(id, crate::raft::EntryKind::Normal, entry.into()).unwrap();
+        assert_eq!(node.raft().unapplied().count() > before, is_appended);
+    }
 }

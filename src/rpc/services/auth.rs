@@ -223,7 +223,7 @@ impl Core {
             attempt!(self.admit_request(credentials, &request));
             return error::REQUEST_TOO_LARGE.into();
         }
-        if kind == Kind::RoleGrantPermission && !self.node.grants_exactly() {
+        if kind == Kind::RoleGrantPermission {
             return self.read_later(Read::Grant(caller, Bytes::copy_from_slice(&message)));
         }
         self.propose_auth(credentials, caller, kind, &message)
