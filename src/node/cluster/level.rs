@@ -85,9 +85,12 @@ impl Node {
     /// The highest cluster feature level that this member asks for. Each level ends the way back to a release, so it is
     /// asked for only if it brings something.
     fn wanted_level(&self) -> u16 {
-        let useful = match self.background.checks.levels.needs_exact_grants.0 {
+        let compresses = self.log.compression.is_enabled();
+        // The level of exact grants includes that of compression, which this member may have to prevent.
+        let may_rise = compresses || self.applier.level >= version::COMPRESSION;
+        let useful = match may_rise && self.background.checks.levels.needs_exact_grants.0 {
             true => version::EXACT_GRANTS,
-            false => version::usual_level(self.log.compression.is_enabled()),
+            false => version::usual_level(compresses),
         };
         self.applier.options().level_max.min(useful)
     }

@@ -144,6 +144,7 @@ fn follower_knows_that_its_peers_run_ringd() {
 fn grants_are_exact_only_from_the_level_that_all_members_support() {
     use crate::proto::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
     let mut net = Net::of(3);
+    (1..=3).for_each(|id| net.node(id).set_compression(true));
     net.isolate(3);
     let leader = net.leader();
     let ask = |net: &mut Net, kind: crate::auth::Kind, request: Vec<u8>| {

@@ -241,9 +241,11 @@ impl Core {
             let role_name = grant.name.clone();
             attempt!(self.admit_request(credentials, &auth::Request::RoleGrantPermission(grant)));
             if !self.node.has_members_without_exact_grants() {
-                return match self.now_ms < caller.deadline_ms {
+                // Half of the timeout, so that the error arrives before `etcdctl` gives up.
+                let spare_ms = self.options.request_timeout_ms / 2;
+                return match self.now_ms + spare_ms < caller.deadline_ms {
                     true => self.read_later(Read::Grant(caller, message)),
-                    false => error::TIMEOUT.into(),
+                    false => error::GRANT_NOT_EXACT.into(),
                 };
             }
             tracing::warn!(
