@@ -79,6 +79,8 @@ pub(crate) struct Scheduler {
     large_bytes: Option<usize>,
     /// Until this time, transactions of many operations wait if large responses take much memory.
     next_long_txn_ms: u64,
+    /// Grants wait for their read index one at a time, because the write window does not count them yet.
+    pub next_grant_ms: u64,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
     /// The cost that proposing writes has had beyond their estimates since the last turn.
@@ -265,7 +267,13 @@ impl Core {
                     && (class == Class::Scan || is_cold() || self.node.is_page_load_full());
                 return waits.then_some(Resource::Disk);
             }
-            Class::CostlyWrite => is_throttled(),
+            Class::CostlyWrite => {
+                // A call that is not queued yet may be a grant too.
+                let is_grant = |it: &Job| it.caller.method == Method::RoleGrantPermission;
+                is_throttled()
+                    || (self.now_ms < self.scheduler.next_grant_ms
+                        && connection.flows.get(class).first().is_none_or(is_grant))
+            }
             Class::Usage => return self.inspect.is_full(Method::Usage).then_some(Resource::Cpu),
             Class::History => {
                 return self.inspect.is_full(Method::History).then_some(Resource::Cpu);

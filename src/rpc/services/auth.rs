@@ -224,6 +224,7 @@ impl Core {
             return error::REQUEST_TOO_LARGE.into();
         }
         if kind == Kind::RoleGrantPermission {
+            self.scheduler.next_grant_ms = self.now_ms + limits::GRANT_READ_MS;
             return self.read_later(Read::Grant(caller, Bytes::copy_from_slice(&message)));
         }
         self.propose_auth(credentials, caller, kind, &message)
@@ -236,6 +237,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> UnaryResult {
+        (self.scheduler.next_grant_ms, self.needs_turn) = (0, true);
         let grant = attempt!(decode(message.clone()));
         if !self.node.grants_exactly() && self.node.applier.auth.keeps_other_type(&grant) {
             let role_name = grant.name.clone();
