@@ -101,7 +101,10 @@ impl Error {
 
     /// Whether the server rejected the auth token as outdated or unknown. Authenticating again fixes this.
     pub fn wants_new_token(&self) -> bool {
-        self.has_message("invalid auth token") || self.has_old_revision()
+        // The last one means that authentication was enabled after the client had connected.
+        self.has_message("invalid auth token")
+            || self.has_old_revision()
+            || self.has_message("user name is empty")
     }
 
     /// Whether the request was refused, without any effect, because users or roles have changed since it was checked.
