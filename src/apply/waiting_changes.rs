@@ -1,4 +1,4 @@
-//! What the entries that wait to be applied may change about the permission to renew a lease. They are not decoded.
+//! Finds the unapplied log entries that could revoke the permission to renew a lease, without decoding them fully.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -123,7 +123,7 @@ fn put_behind(world: &mut World, keys: &[&'static str]) {
 
 #[test]
 fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
-    // The check of so many watchers takes several turns.
+    // Checking the permissions of 7,000 watchers takes several event-loop iterations.
     for count in [1, 7_000] {
         let mut world = World::new();
         let stream = world.watch(&[vec!["b"], vec!["a"; count]].concat());

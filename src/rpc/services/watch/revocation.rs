@@ -23,11 +23,11 @@ const CHECK_BYTES: usize = 4 << 10;
 /// A stream in the middle of a large response is tried again after this time.
 const RETRY_MS: u64 = 100;
 
-/// No client has a token before authentication is enabled. After this code, it logs in and resumes its watchers.
+/// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
 
-/// Who reads a stream, and when that was last permitted.
+/// The user of a stream, and the auth revision of its last permission check.
 #[derive(Default)]
 pub struct Access {
     /// `None` if the stream began without authentication.
