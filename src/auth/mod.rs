@@ -287,6 +287,11 @@ impl Auth {
         }
     }
 
+    /// A checksum of the user's stored password. The salt makes it change whenever the password is set.
+    pub(crate) fn password_checksum(&self, user: &str) -> Option<u32> {
+        self.users.get(user).map(|user| crc32c::crc32c(&user.stored.password))
+    }
+
     pub(crate) fn roles_of(&self, user: &str) -> &[String] {
         self.users.get(user).map_or(&[], |user| &user.stored.roles)
     }

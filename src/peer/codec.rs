@@ -43,6 +43,7 @@
 //!                     base index u64 | sum after the base u32 | history                   from version 3 on
 //!   36  CompressedPiece    transfer u64 | offset u64 | length u32 | lz4 block: the rest   from version 3 on
 //!   37  Damaged       member u64                                                          from version 3 on
+//!   38  Extra         JSON (src/node/extra_message.rs): the rest                          from version 4 on
 //!
 //! history       form u8: 0 unknown, 1 founding, 2 bound | origin u64 | candidate or id u64
 //! position      index u64 | term u64
@@ -61,7 +62,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::PeerError;
 use super::frame::{self, Frame};
 use super::limits::ENTRIES_MAX;
-use crate::node::{Checksum, Claim, History, PeerMessage, Refusal, SnapshotMessage};
+use crate::node::{Checksum, Claim, ExtraMessage, History, PeerMessage, Refusal, SnapshotMessage};
 use crate::raft::{
     Body, Configuration, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta,
     Term,
@@ -89,9 +90,12 @@ const CHECKSUM: u8 = 34;
 const CHECKSUM_IS: u8 = 35;
 const COMPRESSED_PIECE: u8 = 36;
 const DAMAGED: u8 = 37;
+const EXTRA: u8 = 38;
 
 /// Maximum length in bytes that a compressed chunk of a snapshot may expand to. Chunks have an eighth of this length.
 const COMPRESSED_PIECE_BYTES_MAX: usize = 1 << 20;
+/// Maximum length of an [`ExtraMessage`]. The longest has a user name, in which JSON may escape each byte.
+const EXTRA_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the first peer protocol version that has messages of type `kind`, or `None` for an unknown type.
 fn since(kind: u8) -> Option<u16> {
@@ -99,6 +103,7 @@ fn since(kind: u8) -> Option<u16> {
         RAFT..=GONE => Some(1),
         SUPPORTS | WINDOW => Some(2),
         HISTORY..=DAMAGED => Some(3),
+        EXTRA => Some(4),
         _ => None,
     }
 }
@@ -123,6 +128,7 @@ pub fn size_bytes(message: &PeerMessage) -> usize {
             entries.iter().map(Entry::size_bytes).sum()
         }
         PeerMessage::Propose { entry, .. } => entry.len(),
+        PeerMessage::Promote { token, .. } => token.len(),
         PeerMessage::Snapshot(SnapshotMessage::Piece { data, .. }) => data.len(),
         _ => 0,
     };
@@ -240,10 +246,15 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
             put(out, version, DAMAGED, |out| out.put_u64_le(*member))
         }
         PeerMessage::Gone => put(out, version, GONE, |_| {}),
+        // A real promotion is only sent to etcd members.
+        PeerMessage::Promote { .. } => {
+            if let Some(json) = ExtraMessage::json_in(message) {
+                put(out, version, EXTRA, |out| out.put_slice(json.as_bytes()));
+            }
+        }
         // These messages are only used within the process or with etcd members.
         PeerMessage::IsEtcd { .. }
         | PeerMessage::EtcdOmits(_)
-        | PeerMessage::Promote { .. }
         | PeerMessage::Snapshot(
             SnapshotMessage::OfferDatabase { .. } | SnapshotMessage::Database { .. },
         ) => {}
@@ -519,6 +530,10 @@ fn decode_body(from: NodeId, to: NodeId, frame: Frame) -> Option<PeerMessage> {
             history: history(&mut body)?,
         },
         DAMAGED => PeerMessage::Damaged { member: u64_of(&mut body)? },
+        EXTRA => {
+            let json = Some(rest(&mut body)).filter(|json| json.len() <= EXTRA_BYTES_MAX)?;
+            ExtraMessage::wrap_json(String::from_utf8(json.into()).ok()?)
+        }
         GONE => PeerMessage::Gone,
         SUPPORTS => PeerMessage::Supports { level: body.try_get_u16_le().ok()? },
         WINDOW => PeerMessage::Snapshot(SnapshotMessage::Window {

@@ -8,7 +8,8 @@ use super::hello::{self, Hello, Query, Refusal, Roster, VERSION, VERSION_MIN};
 use super::{PeerError, codec};
 use crate::membership::{Cluster, Member};
 use crate::node::{
-    Checksum, Claim, Class, History, PeerMessage, Refusal as Refused, SnapshotMessage,
+    Checksum, Claim, Class, ExtraMessage, History, PeerMessage, Refusal as Refused, RemoteUser,
+    SnapshotMessage,
 };
 use crate::raft::{
     Body, Configuration, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta,
@@ -90,6 +91,8 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
     let bound = History::Bound { origin: 0x8b, id: 0x8c };
     let checksum =
         Checksum { from: 0x8d, to: 0x8e, sum: 0x8f90, revision: 0x9192, base: 0x93, total: 0x9495 };
+    let name = || "u".to_owned();
+    let renew = |user| ExtraMessage::Renew { context, lease, user }.wrap();
     let others = [
         (
             "propose",
@@ -135,6 +138,11 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         ("checksum", PeerMessage::Checksum { from: 0x8d, to: 0x8e }),
         ("damaged", PeerMessage::Damaged { member: 0x2a }),
         ("checksum-is", PeerMessage::ChecksumIs { checksum, history: bound }),
+        ("renew-anonymous", renew(RemoteUser::Anonymous)),
+        ("renew-certificate", renew(RemoteUser::Certificate { name: name() })),
+        ("renew-token", renew(RemoteUser::SimpleToken { name: name(), password_checksum: 9 })),
+        ("renew-jwt", renew(RemoteUser::Jwt { name: name(), revision: 9 })),
+        ("denied", ExtraMessage::Denied { context, error: "no".to_owned() }.wrap()),
     ];
     let snapshots = snapshots.map(|(name, message)| (name, PeerMessage::Snapshot(message)));
     raft.chain(others).chain(snapshots).collect()

@@ -21,6 +21,7 @@ use crate::auth::access::{self, Need, Visit};
 use crate::auth::jwt::Jwt;
 use crate::auth::{self, AuthError, Identity, Request};
 use crate::h2::StreamId;
+use crate::node::RemoteUser;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, MemberAddRequest, RangeRequest, TxnRequest};
 
@@ -316,12 +317,50 @@ impl Core {
         &mut self,
         credentials: &Credentials,
     ) -> Result<Option<Identity>, RpcError> {
+        if self.is_auth_enabled() { self.caller_of(credentials) } else { Ok(None) }
+    }
+
+    /// Describes the caller for the leader, which may have enabled auth before this member.
+    pub(super) fn remote_user(
+        &mut self,
+        credentials: &Credentials,
+    ) -> Result<RemoteUser, RpcError> {
+        let Some(Identity { user: name, revision }) = self.caller_of(credentials)? else {
+            return Ok(RemoteUser::Anonymous);
+        };
+        Ok(match (&credentials.token, &self.options.auth.tokens) {
+            _ if name.len() > auth::NAME_BYTES_MAX => return Err(error::PERMISSION_DENIED),
+            (None, _) => RemoteUser::Certificate { name },
+            (Some(_), TokenKind::Jwt(_)) => RemoteUser::Jwt { name, revision },
+            (Some(_), _) => {
+                let checksum = self.node.applier.auth.password_checksum(&name);
+                let password_checksum = checksum.ok_or(error::INVALID_AUTH_TOKEN)?;
+                RemoteUser::SimpleToken { name, password_checksum }
+            }
+        })
+    }
+
+    /// Like [`Core::identity`], for a caller at another member.
+    pub(super) fn remote_identity(&self, user: &RemoteUser) -> Result<Option<Identity>, RpcError> {
+        let auth = &self.node.applier.auth;
+        let revision = match user {
+            _ if !auth.is_enabled() => return Ok(None),
+            RemoteUser::Anonymous => return Ok(None),
+            RemoteUser::SimpleToken { name, password_checksum }
+                if auth.password_checksum(name) != Some(*password_checksum) =>
+            {
+                return Err(error::INVALID_AUTH_TOKEN);
+            }
+            RemoteUser::SimpleToken { .. } | RemoteUser::Certificate { .. } => auth.revision(),
+            RemoteUser::Jwt { revision, .. } => *revision,
+        };
+        Ok(Some(Identity { user: user.name().to_owned(), revision }))
+    }
+
+    fn caller_of(&mut self, credentials: &Credentials) -> Result<Option<Identity>, RpcError> {
         let now_ms = self.now_ms;
         let unix_ms = self.unix_ms();
         let auth = &mut self.node.applier.auth;
-        if !auth.is_enabled() {
-            return Ok(None);
-        }
         let revision = auth.revision();
         if let Some(token) = &credentials.token {
             let who = match &self.options.auth.tokens {
@@ -399,7 +438,15 @@ impl Core {
             return Ok(());
         }
         let who = self.identity(credentials)?.unwrap_or_default();
-        self.node.applier.permits(&who, walk).map_err(|error| match error {
+        self.permit_user(&who, walk)
+    }
+
+    fn permit_user<'r>(
+        &mut self,
+        who: &Identity,
+        walk: impl FnOnce(Visit<'r, '_, ApplyError>) -> Result<(), ApplyError>,
+    ) -> Result<(), RpcError> {
+        self.node.applier.permits(who, walk).map_err(|error| match error {
             ApplyError::Mvcc(error) => self.read_error(error),
             ApplyError::Auth(error) => error::of_auth(error),
             // A permission check returns no other errors.
@@ -436,16 +483,16 @@ impl Core {
 
     pub(super) fn permit_keep_alive(
         &mut self,
-        credentials: &Credentials,
+        who: Option<&Identity>,
         lease: i64,
     ) -> Result<(), RpcError> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
         // Reject anonymous callers first, so that they cause no checks of keys.
-        self.require_user(credentials)?;
+        let who = who.ok_or(error::USER_EMPTY)?;
         let before = self.node.applier.lease_keys_checked.get();
-        let permitted = self.permit(credentials, |visit| access::lease_keep_alive(lease, visit));
+        let permitted = self.permit_user(who, |visit| access::lease_keep_alive(lease, visit));
         let keys = self.node.applier.lease_keys_checked.get() - before;
         self.node.applier.store.charge(keys * limits::KEY_CHECK_COST);
         permitted

@@ -76,8 +76,9 @@ use rustc_hash::FxHashMap;
 
 use crate::apply::{FOUNDING_INDEX, Notice};
 use crate::h2;
+use crate::lease::LeaseId;
 use crate::node::io::{Done, Io, Now, Queue, Work};
-use crate::node::{Node, Output, PeerMessage, StopReason};
+use crate::node::{ExtraMessage, Node, Output, PeerMessage, StopReason};
 use crate::raft::NodeId;
 use crate::store::Corruption;
 use encode::Header;
@@ -504,7 +505,18 @@ impl Server {
 
     /// Handles a peer message. The transport has verified that `from` sent it.
     pub fn receive_peer(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
-        self.core.node.receive(from, message, now_ms);
+        let extra = ExtraMessage::unwrap(&message);
+        let core = &mut self.core;
+        core.node.receive(from, message, now_ms);
+        match extra {
+            Some(ExtraMessage::Renew { context, lease, user }) => {
+                core.queue_delegated((from, context), LeaseId(lease), user);
+            }
+            Some(ExtraMessage::Denied { context, error }) => {
+                core.deny_renewal(&mut self.connections, context, &error);
+            }
+            None => {}
+        }
     }
 
     /// Takes the outgoing peer messages, which should be sent at once.

@@ -58,7 +58,7 @@ impl Node {
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
             PeerMessage::EtcdOmits(bits) => self.handle_etcd_omits(from, Omitted(bits)),
-            // Only etcd members handle this message.
+            // Only etcd members handle a promotion, and the request layer handles an `ExtraMessage`.
             PeerMessage::Promote { .. } => {}
             // The transport handles this message.
             PeerMessage::History(_) => {}

@@ -26,7 +26,7 @@ use crate::node::limits::{
     EARLY_RENEWALS_MS, LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS,
 };
 use crate::node::message::PeerMessage;
-use crate::node::{Node, Output};
+use crate::node::{ExtraMessage, Node, Output, RemoteUser};
 use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use crate::raft::{NodeId, Term};
 use crate::version;
@@ -67,6 +67,8 @@ struct Pending {
     retry_ms: u64,
     /// Whether it is a renewal that began without authentication, and so without a check.
     is_unchecked: bool,
+    /// The caller of a renewal that the leader must authorize.
+    user: Option<Box<RemoteUser>>,
 }
 
 #[derive(Default)]
@@ -119,13 +121,23 @@ impl LeaseRequests {
 impl Node {
     /// Renews a lease. Returns the request ID under which the response appears in `Output::lease_answers`.
     pub fn renew_lease(&mut self, lease: LeaseId) -> u64 {
-        self.start_lease_request(RequestKind::Renew, lease)
+        self.start_lease_request(RequestKind::Renew, lease, None)
+    }
+
+    /// Like [`Node::renew_lease`], but the leader first checks that `user` may renew the lease.
+    pub(crate) fn delegate_renewal(&mut self, lease: LeaseId, user: RemoteUser) -> u64 {
+        self.start_lease_request(RequestKind::Renew, lease, Some(Box::new(user)))
+    }
+
+    /// Ends a renewal that the leader has denied.
+    pub(crate) fn cancel_renewal(&mut self, number: u64) {
+        self.requests.leases.pending.remove(&number);
     }
 
     /// Requests the remaining TTL of a lease. Returns the request ID under which the response appears in
     /// `Output::lease_answers`.
     pub fn lease_time_to_live(&mut self, lease: LeaseId) -> u64 {
-        self.start_lease_request(RequestKind::TimeToLive, lease)
+        self.start_lease_request(RequestKind::TimeToLive, lease, None)
     }
 
     /// Enables lease checkpoints, so that a leader change does not reset long leases to their full TTL.
@@ -164,7 +176,12 @@ impl Node {
         }
     }
 
-    fn start_lease_request(&mut self, kind: RequestKind, lease: LeaseId) -> u64 {
+    fn start_lease_request(
+        &mut self,
+        kind: RequestKind,
+        lease: LeaseId,
+        user: Option<Box<RemoteUser>>,
+    ) -> u64 {
         let (from, now_ms) = (self.raft.id(), self.now_ms);
         let is_unchecked = kind == RequestKind::Renew && !self.may_have_auth();
         self.announce_auth();
@@ -176,7 +193,7 @@ impl Node {
             return number;
         }
         let request = LeaseRequest { from, number, kind, lease };
-        let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms, is_unchecked };
+        let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms, is_unchecked, user };
         leases.pending.insert(number, pending);
         // Without a leader this sends nothing, and the request waits for its retry.
         self.forward_lease_request(number);
@@ -188,11 +205,19 @@ impl Node {
     fn forward_lease_request(&mut self, number: u64) {
         let Some(pending) = self.requests.leases.pending.get_mut(&number) else { return };
         pending.retry_ms = self.now_ms + LEASE_RETRY_MS;
-        let request = pending.request;
+        let (request, user) = (pending.request, pending.user.as_deref().cloned());
         if pending.is_unchecked && self.may_have_auth() {
             return self.complete_lease_request(number, LeaseResponse::Lost);
         }
         let LeaseId(lease) = request.lease;
+        if let Some((leader, user)) = self.raft.leader().zip(user) {
+            // The new leader may be this member, or may run an earlier release. The client then renews again.
+            if !self.takes_extra_messages(leader) {
+                return self.complete_lease_request(number, LeaseResponse::Lost);
+            }
+            let message = ExtraMessage::Renew { context: number, lease, user };
+            return self.messages.push((leader, message.wrap()));
+        }
         match self.raft.leader() {
             // The leader's own requests need the confirmation of its leadership too.
             Some(leader) if leader == self.raft.id() => self.requests.leases.new.push(request),
@@ -210,7 +235,16 @@ impl Node {
     }
 
     pub(in crate::node) fn handle_lease_renew(&mut self, from: NodeId, number: u64, lease: i64) {
-        let lease = LeaseId(lease);
+        // A follower that lags behind the enabling of authentication has checked no permission.
+        let is_unchecked = self.applier.auth.is_enabled()
+            && self.status_of(from).is_some_and(|status| !status.has_auth);
+        if !is_unchecked {
+            self.accept_renewal(from, number, LeaseId(lease));
+        }
+    }
+
+    /// Serves an authorized renewal of the member `from`.
+    pub(crate) fn accept_renewal(&mut self, from: NodeId, number: u64, lease: LeaseId) {
         self.accept_lease_request(LeaseRequest { from, number, kind: RequestKind::Renew, lease });
     }
 
@@ -230,13 +264,6 @@ impl Node {
     }
 
     fn accept_lease_request(&mut self, request: LeaseRequest) {
-        // A lagging follower has checked no permission.
-        if request.kind == RequestKind::Renew
-            && self.applier.auth.is_enabled()
-            && self.status_of(request.from).is_some_and(|status| !status.has_auth)
-        {
-            return;
-        }
         // Dropping a request is safe, because its sender retries.
         if self.raft.is_leader() && self.requests.leases.new.len() < LEASE_REQUESTS_MAX {
             self.requests.leases.new.push(request);

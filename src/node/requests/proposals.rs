@@ -26,7 +26,7 @@ use crate::node::limits::{
     DEDUP_IDS_MAX, FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX,
 };
 use crate::node::message::{PeerMessage, Refusal};
-use crate::node::{Node, Output, cluster::members};
+use crate::node::{ExtraMessage, Node, Output, cluster::members};
 use crate::raft::{self, EntryKind, NodeId, Term};
 
 /// Why a request did not become an entry.
@@ -389,6 +389,7 @@ impl Node {
         }
         ids.for_each(|id| self.requests.proposals.abandon(id));
         self.messages.retain(|(_, message)| match message {
+            _ if ExtraMessage::json_in(message).is_some() => true,
             PeerMessage::Propose { id, .. } | PeerMessage::Promote { id, .. } => {
                 let stays =
                     self.requests.proposals.find(*id).is_some_and(|open| open.entry.is_some());

@@ -63,6 +63,8 @@ enum FlowId {
     Calls(ConnId, Class),
     Streams(StreamsId),
     Task(Task),
+    /// The renewals of a user that followers have passed on.
+    Delegated,
 }
 
 #[derive(Default)]
@@ -402,6 +404,9 @@ impl Core {
         self.unblock(connections);
         self.scheduler.offer_streams();
         self.offer_tasks();
+        for user in self.lease.delegated.users() {
+            self.scheduler.reads.push(user, FlowId::Delegated, Tier::Renewals);
+        }
         self.run_queue(connections, Class::Read);
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
@@ -453,6 +458,16 @@ impl Core {
                 FlowId::Task(task) => {
                     let cost = self.run_task(connections, task);
                     self.scheduler.reads.charge(user, flow, cost);
+                }
+                FlowId::Delegated => {
+                    let (mut cost, mut has_more) = (0, true);
+                    while has_more && cost < limits::QUANTUM_COST {
+                        cost += self.measure(|core| has_more = core.serve_delegated(user));
+                    }
+                    self.scheduler.reads.charge(user, flow, cost);
+                    if has_more {
+                        self.scheduler.reads.push(user, flow, Tier::Renewals);
+                    }
                 }
                 FlowId::Streams(id) => {
                     let (cost, has_more) = self.run_streams(connections, id);

@@ -1,20 +1,21 @@
 //! With authentication, a renewal is authorized with a state that is at least as new as its request.
 //!
 //! The requests that a stream has buffered wait for one read index. They need not wait until it is applied, if the entries
-//! before it cannot take their permission away. Otherwise a long entry would let leases expire.
+//! before it cannot take their permission away. Otherwise a long entry would let leases expire. A follower that
+//! cannot decide in time leaves the decision to the leader ([`super::delegation`]).
 
 use crate::apply::waiting_changes::WaitingChanges;
+use crate::auth::Identity;
 use crate::lease::LeaseId;
-use crate::raft::EntryKind;
+use crate::raft::{EntryKind, NodeId};
 use crate::rpc::Core;
-use crate::rpc::access::Credentials;
 use crate::rpc::error::{self, RpcError};
 
 /// The waiting entries are searched at most this often, and for about this many operations, which take 3 ms.
 const SEARCH_MS: u64 = 20;
 const SEARCHED_OPERATIONS: usize = 50_000;
-/// A member that lacks the entries before a confirmed read for this long sends its clients to the others.
-const BEHIND_MS: u64 = 500;
+/// A follower waits this long for a state that is new enough.
+const FOLLOWER_WAIT_MS: u64 = 100;
 
 /// The linearizable reads of all keep-alive streams, by their IDs. A read also stands for all earlier ones.
 #[derive(Default)]
@@ -24,8 +25,6 @@ pub struct Freshness {
     applied: u64,
     search: Option<Search>,
     next_search_ms: u64,
-    /// A confirmed read whose entries were missing at each search since this time.
-    missing: Option<(u64, u64)>,
 }
 
 /// A search of the committed entries that wait. It begins again whenever one of them has been applied.
@@ -107,12 +106,16 @@ impl Core {
         if self.now_ms >= self.lease.freshness.next_search_ms.max(batch.since_ms + SEARCH_MS) {
             self.search_waiting_entries();
         }
-        let Freshness { search, missing, .. } = &self.lease.freshness;
-        if search.as_ref().is_some_and(|it| batch.read <= it.read) {
-            return Ok(State::Searched);
-        }
-        let is_behind = |(_, since_ms)| self.now_ms >= batch.since_ms.max(since_ms) + BEHIND_MS;
-        if missing.is_some_and(is_behind) { Err(error::TIMEOUT) } else { Ok(State::Old) }
+        let is_searched =
+            self.lease.freshness.search.as_ref().is_some_and(|it| batch.read <= it.read);
+        Ok(if is_searched { State::Searched } else { State::Old })
+    }
+
+    /// The leader, if that is another member and `batch` has waited for too long.
+    pub(super) fn leader_for_late(&self, batch: Batch) -> Option<NodeId> {
+        let raft = self.node.raft();
+        let is_late = self.now_ms >= batch.since_ms + FOLLOWER_WAIT_MS;
+        raft.leader().filter(|_| is_late && !raft.is_leader())
     }
 
     fn search_waiting_entries(&mut self) {
@@ -135,25 +138,25 @@ impl Core {
             }
         }
         *read = node.confirmed_reads().rfind(|(_, index)| index <= last).map_or(0, |it| it.0);
-        let missing = node.confirmed_reads().find(|(_, index)| *index > committed);
-        let known = freshness.missing.filter(|(read, _)| missing.is_some_and(|it| it.0 == *read));
-        freshness.missing = known.or(missing.map(|(read, _)| (read, self.now_ms)));
     }
 
-    /// Checks that the entries that a search has seen leave the caller's permission to renew `lease` alone.
-    pub(super) fn permit_despite_waiting_entries(
+    /// Checks that `who` may renew `lease`. Returns false if `state` is too old to decide that.
+    pub(super) fn authorize_renewal(
         &mut self,
-        credentials: &Credentials,
+        state: State,
+        who: Result<Option<Identity>, RpcError>,
         lease: LeaseId,
-    ) -> Result<(), RpcError> {
-        let who = self.identity(credentials)?.unwrap_or_default();
-        let spares = |it: &Search| it.changes.spare(&self.node.applier.auth, &who, lease);
-        self.lease
-            .freshness
-            .search
-            .as_ref()
-            .is_some_and(spares)
-            .then_some(())
-            .ok_or(error::PERMISSION_DENIED)
+    ) -> Result<bool, RpcError> {
+        match (state, who) {
+            (State::New, who) => self.permit_keep_alive(who?.as_ref(), lease.0).map(|()| true),
+            (State::Searched, Ok(who)) => {
+                let (auth, anonymous) = (&self.node.applier.auth, Identity::default());
+                let spares =
+                    |it: &Search| it.changes.spare(auth, who.as_ref().unwrap_or(&anonymous), lease);
+                let is_spared = self.lease.freshness.search.as_ref().is_some_and(spares);
+                Ok(is_spared && self.permit_keep_alive(who.as_ref(), lease.0).is_ok())
+            }
+            _ => Ok(false),
+        }
     }
 }

@@ -16,7 +16,9 @@ use crate::grpc::{self, Code};
 use crate::h2::StreamId;
 use crate::lease::LeaseId;
 use crate::mutants::{self, Mutant};
+use crate::node::RemoteUser;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
+use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
@@ -45,6 +47,12 @@ struct Renewal {
     ttl_s: Option<i64>,
     /// Whether it began while authentication seemed to be disabled.
     is_unchecked: bool,
+}
+
+enum Permit {
+    Granted,
+    /// The leader must authorize this user.
+    Delegated(RemoteUser),
 }
 
 impl KeepAliveCall {
@@ -91,15 +99,13 @@ impl Core {
             return Ok(SliceStatus::Finished);
         };
         let state = self.state_for(batch)?;
-        if state == State::Old {
+        if state == State::Old && self.leader_for_late(batch).is_none() {
             return Ok(SliceStatus::Waits);
         }
-        let mut result = Ok(());
-        self.estimate(|core| result = core.renew(connection, stream, lease, state));
-        if result.is_err() && state == State::Searched {
-            return Ok(SliceStatus::Waits);
-        }
-        result?;
+        let (credentials, mut result) = (&connection.credentials(stream), Ok(None));
+        self.estimate(|core| result = core.permit_renewal(credentials, lease, batch, state));
+        let Some(permit) = result? else { return Ok(SliceStatus::Waits) };
+        self.renew(connection, stream, lease, permit);
         // Most renewals arrive alone, and need no second pass.
         let is_last = |call: &Call| matches!(call, Call::KeepAlive(call) if !call.is_held && call.decoder.is_between_messages());
         if connection.calls.get(&stream).is_some_and(is_last) {
@@ -140,32 +146,51 @@ impl Core {
         Ok(call.next.map(|lease| (lease, call.batch)))
     }
 
-    /// Authorizes the next request, and sends it to the leader.
+    /// Returns `None` if the renewal must wait.
+    fn permit_renewal(
+        &mut self,
+        credentials: &Credentials,
+        lease: LeaseId,
+        batch: Batch,
+        state: State,
+    ) -> Result<Option<Permit>, RpcError> {
+        let who = self.identity(credentials);
+        if self.authorize_renewal(state, who.clone(), lease)? {
+            return Ok(Some(Permit::Granted));
+        }
+        let Some(leader) = self.leader_for_late(batch) else { return Ok(None) };
+        // This check also runs if the leader decides, so that the client pays for the leader's work.
+        let permitted = self.permit_keep_alive(who?.as_ref(), lease.0);
+        match self.node.takes_extra_messages(leader) {
+            true => self.remote_user(credentials).map(|user| Some(Permit::Delegated(user))),
+            // etcd and earlier releases use the old state too. Waiting would let the lease expire.
+            false => permitted.map(|()| Some(Permit::Granted)),
+        }
+    }
+
+    /// Sends the next request of a stream to the leader.
     fn renew(
         &mut self,
         connection: &mut Connection,
         stream: StreamId,
         lease: LeaseId,
-        state: State,
-    ) -> Result<(), RpcError> {
-        let credentials = &connection.credentials(stream);
-        if state == State::Searched {
-            self.permit_despite_waiting_entries(credentials, lease)?;
-        }
-        self.permit_keep_alive(credentials, lease.0)?;
-        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
+        permit: Permit,
+    ) {
+        let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return };
         call.next = None;
         if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {
-            return Ok(());
+            return;
         }
         let (header, is_unchecked) = (self.current_header(), call.batch.is_none());
-        let number = self.node.renew_lease(lease);
+        let number = match permit {
+            Permit::Granted => self.node.renew_lease(lease),
+            Permit::Delegated(user) => self.node.delegate_renewal(lease, user),
+        };
         self.lease.keep_alives.insert(number, StreamKey::new(connection.id, stream));
         call.queue.push_back(Renewal { number, lease, header, ttl_s: None, is_unchecked });
         connection.renewals.set(connection.renewals.bytes() + limits::RENEWAL_BYTES);
         // The node may already have had its part of this turn.
         self.needs_turn = true;
-        Ok(())
     }
 
     /// Records the result of a renewal, and sends all responses that are now ready in request order.

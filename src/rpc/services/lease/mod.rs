@@ -1,5 +1,6 @@
 //! `etcdserverpb.Lease`. The keep-alive stream is in [`keep_alive`].
 
+mod delegation;
 mod freshness;
 pub mod keep_alive;
 
@@ -55,6 +56,7 @@ pub(crate) struct Service {
     pub current_list: Option<LeaseListTask>,
     /// The stream of each lease renewal that the leader has not answered yet, by request ID.
     pub keep_alives: FxHashMap<u64, StreamKey>,
+    pub delegated: delegation::Delegated,
     pub freshness: freshness::Freshness,
     /// The LeaseTimeToLive calls that the leader has not answered yet, by request ID.
     pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,

@@ -1,0 +1,79 @@
+//! The peer messages that are new in protocol version 4. They are sent as JSON.
+//!
+//! [`PeerMessage`] is public, so it cannot get more variants. These messages travel in a `Promote` of member 0, which
+//! is no member's ID. Only members that send a status may get them.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Node, PeerMessage};
+use crate::raft::NodeId;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ExtraMessage {
+    /// A `LeaseRenew` that the leader must authorize, because the sender's state is old.
+    Renew { context: u64, lease: i64, user: RemoteUser },
+    /// Response to a `Renew` that is not permitted. `error` is the text for the client.
+    Denied { context: u64, error: String },
+}
+
+/// The caller of a renewal, as the member with its stream has identified it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RemoteUser {
+    Anonymous,
+    Certificate {
+        name: String,
+    },
+    /// A simple token is valid as long as the user's stored password has this checksum.
+    SimpleToken {
+        name: String,
+        password_checksum: u32,
+    },
+    /// A JWT has the auth revision of its login.
+    Jwt {
+        name: String,
+        revision: u64,
+    },
+}
+
+impl RemoteUser {
+    pub fn name(&self) -> &str {
+        match self {
+            RemoteUser::Anonymous => "",
+            RemoteUser::Certificate { name }
+            | RemoteUser::SimpleToken { name, .. }
+            | RemoteUser::Jwt { name, .. } => name,
+        }
+    }
+}
+
+impl ExtraMessage {
+    pub fn wrap(&self) -> PeerMessage {
+        // This cannot fail: there are only strings, numbers and lists.
+        ExtraMessage::wrap_json(serde_json::to_string(self).unwrap_or_default())
+    }
+
+    pub fn wrap_json(json: String) -> PeerMessage {
+        PeerMessage::Promote { id: 0, attempt: 0, member: 0, token: json }
+    }
+
+    pub fn json_in(message: &PeerMessage) -> Option<&str> {
+        match message {
+            PeerMessage::Promote { id: 0, attempt: 0, member: 0, token } => Some(token),
+            _ => None,
+        }
+    }
+
+    /// Returns `None` also for a message of a later release.
+    pub fn unwrap(message: &PeerMessage) -> Option<ExtraMessage> {
+        serde_json::from_str(ExtraMessage::json_in(message)?).ok()
+    }
+}
+
+impl Node {
+    /// Whether `id` is another member, and knows [`ExtraMessage`].
+    pub(crate) fn takes_extra_messages(&self, id: NodeId) -> bool {
+        self.status_of(id).is_some()
+    }
+}

@@ -1,0 +1,181 @@
+//! Lease renewals with authentication, at a follower that lacks entries.
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::trio::Trio;
+use crate::auth::jwt::Jwt;
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb as pb;
+use crate::rpc::access::TokenKind;
+
+const LEASE: i64 = 7;
+const DENIED: &str = "etcdserver: permission denied";
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+
+/// The user `u` may write `[p, q)`, and has a lease with the key `p1`.
+struct World {
+    trio: Trio,
+    root: String,
+    user: String,
+}
+
+impl World {
+    fn without_auth(has_statuses: bool) -> World {
+        let mut world =
+            World { trio: Trio::new(has_statuses), root: String::new(), user: String::new() };
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "u".to_owned() });
+        ["root", "u"].into_iter().for_each(|name| world.add_user(name));
+        world.grant("p", "q");
+        world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: LEASE, ttl: 5 });
+        world.attach("p1");
+        world
+    }
+
+    fn new(has_statuses: bool) -> World {
+        let mut world = World::without_auth(has_statuses);
+        world.enable_auth_and_lag();
+        world
+    }
+
+    fn enable_auth_and_lag(&mut self) {
+        self.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+        (self.root, self.user) = (self.log_in("root"), self.log_in("u"));
+        self.trio.lags = true;
+    }
+
+    fn ok(&mut self, path: &str, request: &impl Message) -> u32 {
+        self.trio.ok(self.trio.leader, path, &self.root, request)
+    }
+
+    fn add_user(&mut self, name: &str) {
+        let (name, password) = (name.to_owned(), name.to_owned());
+        let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
+        self.ok("Auth/UserAdd", &add);
+        self.ok(
+            "Auth/UserGrantRole",
+            &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name },
+        );
+    }
+
+    fn log_in(&mut self, name: &str) -> String {
+        let (name, password) = (name.to_owned(), name.to_owned());
+        let stream = self.ok("Auth/Authenticate", &pb::AuthenticateRequest { name, password });
+        let response = &self.trio.clients[self.trio.leader].answers[&stream];
+        response.message::<pb::AuthenticateResponse>().token
+    }
+
+    fn grant(&mut self, key: &'static str, end: &'static str) {
+        let (perm_type, key, range_end) = (Type::Write as i32, key.into(), end.into());
+        let perm = Some(Permission { perm_type, key, range_end });
+        let request = pb::AuthRoleGrantPermissionRequest { name: "u".to_owned(), perm };
+        self.ok("Auth/RoleGrantPermission", &request);
+    }
+
+    fn attach(&mut self, key: &'static str) {
+        self.ok("KV/Put", &pb::PutRequest { key: key.into(), lease: LEASE, ..Default::default() });
+    }
+
+    /// Sends 100 renewals on one stream to the follower. Returns the number that succeed within half a second, and the error.
+    fn renew(&mut self) -> (usize, String) {
+        let at = self.trio.follower;
+        let stream = self.trio.open(at, "Lease/LeaseKeepAlive", &self.user);
+        for _ in 0..100 {
+            self.trio.send(at, stream, &pb::LeaseKeepAliveRequest { id: LEASE }, false);
+        }
+        self.trio.pass(500);
+        let client = &self.trio.clients[at];
+        let all = client.answers.get(&stream).map(|it| it.messages::<pb::LeaseKeepAliveResponse>());
+        let renewed = all.unwrap_or_default().iter().filter(|it| it.ttl == 5).count();
+        (renewed, client.status(stream).1.to_owned())
+    }
+}
+
+#[test]
+fn lease_stays_alive_at_a_lagging_follower() {
+    for has_statuses in [true, false] {
+        let mut world = World::new(has_statuses);
+        world.attach("p2");
+        world.grant("r", "s");
+        for _ in 0..20 {
+            assert_eq!(world.renew(), (100, String::new()));
+        }
+    }
+}
+
+#[test]
+fn lagging_follower_renews_only_with_the_permissions_that_the_leader_knows() {
+    let name = || "u".to_owned();
+    type Change<'a> = &'a dyn Fn(&mut World);
+    let cases: [(Change<'_>, &str); 5] = [
+        (&|world| world.attach("secret"), DENIED),
+        (
+            &|world| {
+                let request = pb::AuthUserRevokeRoleRequest { name: name(), role: name() };
+                world.ok("Auth/UserRevokeRole", &request);
+            },
+            DENIED,
+        ),
+        (
+            &|world| {
+                world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name() });
+                world.add_user("u");
+            },
+            INVALID_TOKEN,
+        ),
+        (
+            &|world| {
+                let (name, password) = (name(), "other".to_owned());
+                let request =
+                    pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+                world.ok("Auth/UserChangePassword", &request);
+            },
+            INVALID_TOKEN,
+        ),
+        (
+            &|world| {
+                world.trio.lags = false;
+                world.attach("r1");
+                world.trio.lags = true;
+                world.grant("r", "s");
+            },
+            "",
+        ),
+    ];
+    for (change, error) in cases {
+        let mut world = World::new(true);
+        change(&mut world);
+        assert_eq!(world.renew(), (if error.is_empty() { 100 } else { 0 }, error.to_owned()));
+    }
+}
+
+#[test]
+fn leader_refuses_a_jwt_that_only_it_knows_to_be_old() {
+    let mut world = World::without_auth(true);
+    let jwt = Arc::new(Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap());
+    for member in &mut world.trio.members {
+        member.server.auth_options_mut().tokens = TokenKind::Jwt(jwt.clone());
+    }
+    world.enable_auth_and_lag();
+    world.attach("p2");
+    assert_eq!(world.renew(), (100, String::new()));
+    world.grant("r", "s");
+    assert_eq!(world.renew(), (0, "etcdserver: revision of auth store is old".to_owned()));
+}
+
+#[test]
+fn follower_that_has_missed_auth_enable_renews_only_for_a_permitted_certificate() {
+    for (name, error) in
+        [(Some("u"), ""), (Some("other"), DENIED), (None, "etcdserver: user name is empty")]
+    {
+        let mut world = World::without_auth(true);
+        let (at, trio) = (world.trio.follower, &mut world.trio);
+        trio.members[at].server.auth_options_mut().client_cert_auth = true;
+        trio.members[at].server.secured(trio.clients[at].id, name);
+        trio.lags = true;
+        world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+        assert_eq!(world.renew(), (if error.is_empty() { 100 } else { 0 }, error.to_owned()));
+    }
+}

@@ -1,0 +1,98 @@
+//! Three members that exchange their messages and statuses without faults, unless a test withholds entries.
+
+use prost::Message;
+
+use super::fixture::{Fixture, Peer};
+use crate::membership::Member;
+use crate::node::{ExtraMessage, PeerMessage};
+use crate::raft::{self, Body, NodeId};
+
+const STEP_MS: u64 = 10;
+
+pub struct Trio {
+    pub members: Vec<Fixture>,
+    /// One client of each member.
+    pub clients: Vec<Peer>,
+    pub leader: usize,
+    pub follower: usize,
+    /// Whether `follower` gets no entries.
+    pub lags: bool,
+    /// Members of earlier releases send no status.
+    has_statuses: bool,
+    /// The number of messages so far that were an [`ExtraMessage`].
+    pub extra_messages: usize,
+}
+
+impl Trio {
+    pub fn new(has_statuses: bool) -> Trio {
+        let member =
+            |id| Member { id, peer_urls: vec![format!("http://m{id}")], ..Member::default() };
+        let members = Vec::from_iter((1..=3).map(|id| Fixture::member(id, (1..=3).map(member))));
+        let clients = Vec::new();
+        let mut trio = Trio {
+            members,
+            clients,
+            leader: 0,
+            follower: 0,
+            lags: false,
+            has_statuses,
+            extra_messages: 0,
+        };
+        trio.pass(4_000);
+        let leads = |it: &Fixture| it.server.node().raft().is_leader();
+        trio.leader = trio.members.iter().position(leads).expect("a leader");
+        trio.follower = (trio.leader + 1) % 3;
+        trio.clients.extend(trio.members.iter_mut().map(Fixture::connect));
+        trio
+    }
+
+    pub fn pass(&mut self, ms: u64) {
+        (0..ms / STEP_MS).for_each(|_| self.step());
+        self.clients.iter_mut().zip(&mut self.members).for_each(|(it, member)| it.take(member));
+    }
+
+    fn step(&mut self) {
+        for from in 0..3 {
+            let sender = &mut self.members[from];
+            sender.now_ms += STEP_MS - 1;
+            sender.turn();
+            sender.finish_log_write();
+            let (id, status) = (sender.id, sender.server.node().status().clone());
+            let messages = sender.server.take_messages();
+            for other in self.members.iter_mut().filter(|it| self.has_statuses && it.id != id) {
+                other.server.node_mut().note_status(NodeId(id), Some(&status));
+            }
+            for (NodeId(to), message) in messages {
+                let to = to as usize - 1;
+                let has_entries = matches!(
+                    message,
+                    PeerMessage::Raft(raft::Message { body: Body::Append { .. }, .. })
+                );
+                self.extra_messages += usize::from(ExtraMessage::json_in(&message).is_some());
+                if !(self.lags && to == self.follower && has_entries) {
+                    self.members[to].hear(id, message);
+                }
+            }
+        }
+    }
+
+    /// Opens a stream at a member. An empty `token` is left out.
+    pub fn open(&mut self, at: usize, path: &str, token: &str) -> u32 {
+        let fields: &[(&[u8], &[u8])] = &[(b"token", token.as_bytes())];
+        let fields = if token.is_empty() { &[] } else { fields };
+        self.clients[at].open(&mut self.members[at], &format!("/etcdserverpb.{path}"), fields)
+    }
+
+    pub fn send(&mut self, at: usize, stream: u32, request: &impl Message, is_last: bool) {
+        self.clients[at].message(&mut self.members[at], stream, request, is_last);
+    }
+
+    /// Makes a call that must succeed, and returns its stream.
+    pub fn ok(&mut self, at: usize, path: &str, token: &str, request: &impl Message) -> u32 {
+        let stream = self.open(at, path, token);
+        self.send(at, stream, request, true);
+        self.pass(150);
+        assert_eq!(self.clients[at].status(stream), (Some("0"), ""), "{path}");
+        stream
+    }
+}
