@@ -50,17 +50,27 @@ class Api:
         return int(written["metadata"]["resourceVersion"])
 
 
-def start(stack: ExitStack, store: str, apiserver: str) -> int:
+def start_store(stack: ExitStack, store: str, folder: Path, members: int) -> str:
+    """Returns the client URLs."""
+    urls = [f"http://127.0.0.1:{port}" for port in free_ports(2 * members)]
+    clients, peers = urls[:members], urls[members:]
+    cluster = ",".join(f"m{at}={peer}" for at, peer in enumerate(peers))
+    for at, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+        flags = f"""--name=m{at} --data-dir={folder}/m{at} --initial-cluster={cluster}
+            --listen-client-urls={client} --advertise-client-urls={client}
+            --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"""
+        spawn(stack, [*store.split(), *flags.split()])
+    return ",".join(clients)
+
+
+def start(stack: ExitStack, store: str, apiserver: str, members: int) -> int:
     """Returns the port of the API server."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    port, client, peer = free_ports(3)
-    url, key = f"http://127.0.0.1:{client}", folder / "account.key"
-    flags = f"--listen-client-urls={url} --advertise-client-urls={url}"
-    flags += f" --listen-peer-urls=http://127.0.0.1:{peer} --data-dir={folder}/data"
-    spawn(stack, [*store.split(), *flags.split()])
+    urls, key = start_store(stack, store, folder, members), folder / "account.key"
+    [port] = free_ports(1)
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     (folder / "tokens").write_text("token,admin,1,system:masters\n")
-    flags = f"""--etcd-servers={url} --cert-dir={folder} --secure-port={port}
+    flags = f"""--etcd-servers={urls} --cert-dir={folder} --secure-port={port}
         --bind-address=127.0.0.1 --advertise-address=192.0.2.1 --endpoint-reconciler-type=none
         --service-account-key-file={key} --service-account-signing-key-file={key}
         --service-account-issuer=test --token-auth-file={folder}/tokens
@@ -111,13 +121,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("apiserver", help="conda-forge has it in kubernetes-server")
     parser.add_argument("stores", nargs="+", help="the command of each store")
+    parser.add_argument("--members", type=int, default=1, help="the API server gets all endpoints")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=15)
     options = parser.parse_args()
     results: dict[str, list[list[float]]] = {store: [] for store in options.stores}
     for store in options.stores * options.rounds:
         with ExitStack() as stack:
-            latencies = measure(start(stack, store, options.apiserver), options.seconds)
+            port = start(stack, store, options.apiserver, options.members)
+            latencies = measure(port, options.seconds)
         results[store].append(statistics.quantiles(latencies, n=10))
     for store, rounds in results.items():
         p50, p90 = (statistics.median(deciles[at] for deciles in rounds) for at in (4, 8))

@@ -15,6 +15,10 @@ pub(crate) enum ExtraMessage {
     Renew { context: u64, lease: i64, user: RemoteUser },
     /// Response to a `Renew` that is not permitted. `error` is the text for the client.
     Denied { context: u64, error: String },
+    /// Streams of the sender have requested progress, and watch the prefixes with these checksums.
+    Watched { prefixes: Vec<u32> },
+    /// A client of the sender has read a prefix that the receiver has named in `Watched`.
+    Read { prefix: u32, revision: i64 },
 }
 
 /// The caller of a renewal, as the member with its stream has identified it.

@@ -497,9 +497,7 @@ impl Server {
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
         }
-        if !core.watch.early.is_idle() {
-            deadline = deadline.min(now_ms + 1);
-        }
+        deadline = deadline.min(core.watch.early.next_deadline_ms(now_ms));
         deadline.min(core.watch.revocations.retry_ms.unwrap_or(u64::MAX))
     }
 
@@ -514,6 +512,12 @@ impl Server {
             }
             Some(ExtraMessage::Denied { context, error }) => {
                 core.deny_renewal(&mut self.connections, context, &error);
+            }
+            Some(ExtraMessage::Watched { prefixes }) => {
+                core.watch.early.subscribe_member(from, &prefixes, now_ms);
+            }
+            Some(ExtraMessage::Read { prefix, revision }) => {
+                core.watch.early.note_remote_read(prefix, revision);
             }
             None => {}
         }

@@ -1,12 +1,30 @@
 //! Progress notifications that follow a read of the watched prefix.
 
 use super::fixture::{Fixture, Peer};
+use super::trio::Trio;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 
 struct World {
     fixture: Fixture,
     peer: Peer,
+}
+
+/// Creates a watcher of `/a/`, and requests progress if `asks`.
+fn watch_requests(asks: bool) -> impl Iterator<Item = pb::WatchRequest> {
+    let (key, range_end) = ("/a/".into(), "/a0".into());
+    let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+    let progress = asks.then_some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    let all = [RequestUnion::CreateRequest(create)].into_iter().chain(progress);
+    all.map(|request| pb::WatchRequest { request_union: Some(request) })
+}
+
+/// The revision and the number of events of each new response.
+fn take_responses(peer: &mut Peer, stream: u32) -> Vec<(i64, usize)> {
+    let answer = peer.answers.get_mut(&stream).expect("a response");
+    let responses = answer.messages::<pb::WatchResponse>();
+    answer.data.clear();
+    responses.into_iter().map(|it| (it.header.unwrap().revision, it.events.len())).collect()
 }
 
 impl World {
@@ -20,14 +38,7 @@ impl World {
     /// Opens a stream that watches `/a/`.
     fn watch(&mut self, asks: bool) -> u32 {
         let stream = self.peer.open(&mut self.fixture, "/etcdserverpb.Watch/Watch", &[]);
-        let create = pb::WatchCreateRequest {
-            key: "/a/".into(),
-            range_end: "/a0".into(),
-            ..Default::default()
-        };
-        let progress = asks.then_some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-        for request in [RequestUnion::CreateRequest(create)].into_iter().chain(progress) {
-            let request = pb::WatchRequest { request_union: Some(request) };
+        for request in watch_requests(asks) {
             self.peer.message(&mut self.fixture, stream, &request, false);
         }
         self.fixture.settle();
@@ -48,13 +59,9 @@ impl World {
         self.fixture.turn();
     }
 
-    /// The revision and the number of events of each new response.
     fn take(&mut self, stream: u32) -> Vec<(i64, usize)> {
         self.peer.take(&mut self.fixture);
-        let answer = self.peer.answers.get_mut(&stream).expect("a response");
-        let responses = answer.messages::<pb::WatchResponse>();
-        answer.data.clear();
-        responses.into_iter().map(|it| (it.header.unwrap().revision, it.events.len())).collect()
+        take_responses(&mut self.peer, stream)
     }
 }
 
@@ -96,5 +103,38 @@ fn early_progress_has_a_limited_rate_and_reaches_all_streams() {
     (0..20).for_each(|_| world.fixture.settle());
     let later: usize = streams.iter().map(|it| world.take(*it).len()).sum();
     assert_eq!(first + later, streams.len());
-    assert!(world.fixture.server.core.watch.early.is_idle());
+    assert_eq!(world.fixture.server.core.watch.early.next_deadline_ms(0), u64::MAX);
+}
+
+#[test]
+fn read_at_another_member_notifies_once_its_revision_is_applied() {
+    let mut trio = Trio::new(true);
+    let (reader, watcher) = (trio.leader, trio.follower);
+    let stream = trio.open(watcher, "Watch/Watch", "");
+    watch_requests(true).for_each(|it| trio.send(watcher, stream, &it, false));
+    trio.pass(50);
+    take_responses(&mut trio.clients[watcher], stream);
+    // Returns the responses, and the number of messages that the read has caused between the members.
+    let put_and_read = |trio: &mut Trio, written: &'static str, read: &'static str| {
+        trio.ok(
+            reader,
+            "KV/Put",
+            "",
+            &pb::PutRequest { key: written.into(), ..Default::default() },
+        );
+        let before = trio.extra_messages;
+        let range = pb::RangeRequest { key: read.into(), limit: 1, ..Default::default() };
+        (0..2).for_each(|_| _ = trio.ok(reader, "KV/Range", "", &range));
+        (take_responses(&mut trio.clients[watcher], stream), trio.extra_messages - before)
+    };
+    assert_eq!(put_and_read(&mut trio, "/b/1", "/b"), (vec![], 0));
+    assert_eq!(put_and_read(&mut trio, "/b/1", "/a"), (vec![(3, 0)], 1));
+    trio.lags = true;
+    put_and_read(&mut trio, "/a/1", "/b");
+    assert_eq!(put_and_read(&mut trio, "/b/1", "/a"), (vec![], 1));
+    trio.lags = false;
+    trio.pass(1_000);
+    assert_eq!(take_responses(&mut trio.clients[watcher], stream), [(4, 1), (5, 0)]);
+    trio.pass(10_000);
+    assert_eq!(put_and_read(&mut trio, "/b/1", "/a"), (vec![], 0));
 }
