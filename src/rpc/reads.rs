@@ -84,6 +84,8 @@ pub struct Reads {
     /// Reads whose read index request was lost, and must be repeated. They are included in the read index request of
     /// the next event-loop iteration. Unlike newly arrived reads, they do not wake the event loop.
     lost: Vec<Read>,
+    /// Reads that are repeated after the next scan for timeouts.
+    delayed: Vec<Read>,
 }
 
 impl Reads {
@@ -103,9 +105,14 @@ impl Reads {
         Ok(())
     }
 
+    /// Repeats a read that has just been served, after a pause.
+    pub fn repeat_later(&mut self, read: Read) {
+        self.delayed.push(read);
+    }
+
     fn len(&self) -> usize {
         let asked: usize = self.asked.iter().map(|(_, reads)| reads.len()).sum();
-        self.new.len() + asked + self.lost.len()
+        self.new.len() + asked + self.lost.len() + self.delayed.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -119,7 +126,7 @@ impl Reads {
 
     /// Whether all read index requests have finished: none is outstanding, and none waits for a retry.
     pub fn none_in_flight(&self) -> bool {
-        self.asked.is_empty() && self.lost.is_empty()
+        self.asked.is_empty() && self.lost.is_empty() && self.delayed.is_empty()
     }
 
     /// Requests one read index for all reads that need one: newly arrived reads, and those whose earlier request was
@@ -155,6 +162,7 @@ impl Reads {
             late.extend(reads.extract_if(.., |read| read.deadline_ms() <= now_ms));
         }
         self.asked.retain(|(_, reads)| !reads.is_empty());
+        self.new.append(&mut self.delayed);
         late
     }
 }

@@ -245,10 +245,11 @@ impl Core {
             if !self.node.has_members_without_exact_grants() {
                 // Half of the timeout, so that the error arrives before `etcdctl` gives up.
                 let spare_ms = self.options.request_timeout_ms / 2;
-                return match self.now_ms + spare_ms < caller.deadline_ms {
-                    true => self.read_later(Read::Grant(caller, message)),
-                    false => error::GRANT_NOT_EXACT.into(),
-                };
+                if caller.deadline_ms <= self.now_ms + spare_ms {
+                    return error::GRANT_NOT_EXACT.into();
+                }
+                self.reads.repeat_later(Read::Grant(caller, message));
+                return UnaryResult::Later;
             }
             tracing::warn!(
                 role_name,

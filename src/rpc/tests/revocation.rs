@@ -3,6 +3,7 @@
 use prost::Message;
 
 use super::fixture::{Fixture, Peer};
+use super::trio::Trio;
 use crate::apply::envelope::Kind;
 use crate::auth::Identity;
 use crate::proto::authpb::Permission;
@@ -225,6 +226,28 @@ fn lowered_permission_replaces_the_former_one() {
     let mut listed = world.root.answers[&stream].message::<pb::AuthRoleGetResponse>().perm;
     listed.retain(|it| it.key == "p");
     assert_eq!(listed, [0, 2].map(|at| grants[at].perm.clone().unwrap()));
+}
+
+#[test]
+fn lowering_grant_waits_idly_and_fails_if_a_member_keeps_compression_off() {
+    let mut trio = Trio::new(true);
+    let (at, path) = (trio.leader, "Auth/RoleGrantPermission");
+    for member in [trio.leader, trio.follower] {
+        trio.members[member].server.node_mut().set_compression(true);
+    }
+    trio.ok(at, "Auth/RoleAdd", "", &pb::AuthRoleAddRequest { name: "u".to_owned() });
+    trio.ok(at, path, "", &grant(Type::Read, "p", ""));
+    trio.ok(at, path, "", &grant(Type::Readwrite, "p", "q"));
+    let first_read = trio.members[at].server.node().next_read();
+    let stream = trio.open(at, path, "");
+    trio.send(at, stream, &grant(Type::Read, "p", "q"), true);
+    trio.pass(4_000);
+    let error = crate::rpc::error::GRANT_NOT_EXACT;
+    assert_eq!(trio.clients[at].status(stream), (Some("9"), &*error.message));
+    let node = trio.members[at].server.node();
+    assert_eq!(node.applier.level, crate::version::UNCOMPRESSED);
+    // It tries again every 100 ms, for 3.5 s.
+    assert!(node.next_read() - first_read <= 40, "{}", node.next_read() - first_read);
 }
 
 #[test]
