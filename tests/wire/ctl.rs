@@ -349,3 +349,17 @@ fn puts_succeed_while_users_are_being_changed() {
     });
     assert_eq!(failures, []);
 }
+
+#[test]
+fn observer_logs_in_when_authentication_is_enabled() {
+    let server = Server::start(Kind::Ringd, &["--bcrypt-cost=4"]);
+    let at = server.endpoint();
+    written(&at, &["user", "add", "root:p"]);
+    written(&at, &["put", "e/1", "one"]);
+    let mut observer = Running::start(&at, &["--user=root:p", "elect", "-l", "e"]);
+    assert_eq!([observer.line(), observer.line()], ["e/1", "one"]);
+    written(&at, &["auth", "enable"]);
+    written(&at, &["--user=root:p", "put", "e/1", "two"]);
+    // A resumed observation begins with the current leader, which may still be the first.
+    assert!((0..4).any(|_| observer.line() == "two"));
+}

@@ -175,7 +175,10 @@ fn grants_are_exact_only_from_the_level_that_all_members_support() {
     // A proposer that has missed a new member cannot know that it runs ringd.
     let node = net.node(leader);
     let members = Vec::from_iter(node.applier.cluster.members().map(|it| it.id));
-    for (known, is_appended) in [(3, true), (2, false)] {
+    for (known, has_etcd, is_appended) in [(3, false, true), (2, false, false), (3, true, false)] {
+        if has_etcd {
+            node.receive(NodeId(leader % 3 + 1), PeerMessage::IsEtcd { release: (3, 7) }, 0);
+        }
         use crate::apply::envelope::{NOBODY, mark_exact_grant, wrap_for};
         let (id, kind) = (node.fresh_id(), crate::auth::Kind::RoleGrantPermission as u32);
         let mut entry = wrap_for(NOBODY, id, kind, &grant(1, "q").encode_to_vec());

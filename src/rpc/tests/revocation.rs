@@ -1,16 +1,20 @@
 //! Streams and roles while permissions change.
 
+use std::sync::Arc;
+
 use prost::Message;
 
 use super::fixture::{Fixture, Peer};
 use super::trio::Trio;
 use crate::apply::envelope::Kind;
 use crate::auth::Identity;
+use crate::auth::jwt::Jwt;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{LeaderRequest, LeaderResponse};
+use crate::rpc::access::TokenKind;
 
 const DENIED: &str = "etcdserver: permission denied";
 
@@ -160,6 +164,25 @@ fn streams_end_if_their_user_is_deleted_and_added_again_at_once() {
         .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
     assert_eq!(world.watched(watch), [vec![], vec![0]]);
     assert_eq!(world.user.status(observe), (Some("7"), DENIED));
+}
+
+#[test]
+fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again() {
+    let mut world = World::new();
+    let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
+    world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
+    world.token = world.fixture.log_in("u", "u");
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    let stream = world.watch(&["a"]);
+    let (name, password) = ("u".to_owned(), "other".to_owned());
+    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
+    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
+    world.ok("Auth/UserAdd", &add);
+    let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
+    world.ok("Auth/UserGrantRole", &role);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["a"]);
+    assert_eq!(world.watched(stream), [vec![], vec![0]]);
 }
 
 #[test]
