@@ -128,7 +128,7 @@ pub(crate) struct Service {
     pub verified: Verified,
     /// Calls that wait until this member has applied the log entry of the login that created their auth token.
     pub parked: BTreeMap<StreamKey, Parked>,
-    /// Their input, and that of the calls that have left since the last turn.
+    /// Their input, and that of the calls that have left since the last event-loop iteration.
     pub parked_bytes: usize,
 }
 

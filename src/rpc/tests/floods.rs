@@ -670,6 +670,6 @@ fn writes_wait_while_their_events_are_late() {
         let core = &flood.fixture.server.core;
         most = most.max(core.node.applier.mvcc.current_revision() - core.watch.hub.notified());
     }
-    // The writes of about twelve turns are applied before the events count as late.
+    // The writes of about twelve event-loop iterations are applied before the events count as late.
     assert!((1..600).contains(&most), "{most} revisions");
 }

@@ -114,7 +114,7 @@ impl World {
     }
 }
 
-/// Proposes puts that are applied in the same turn as the last change, as those of another member can be.
+/// Proposes puts that are applied in the same event-loop iteration as the last change, as those of another member can be.
 fn put_behind(world: &mut World, keys: &[&'static str]) {
     world.fixture.turn();
     let node = world.fixture.server.node_mut();

@@ -59,7 +59,7 @@ const NOTIFIED_PER_TURN: usize = 5_000;
 /// A stream that has no room for them is tried again after this time.
 const NOTIFY_RETRY_MS: u64 = 100;
 
-/// Live events are late if a revision has waited for this many turns.
+/// Live events are late if a revision has waited for this many event-loop iterations.
 const LATE_TURNS: u32 = 12;
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -194,7 +194,7 @@ pub(crate) struct Service {
     backlogs: Backlogs,
     /// The watchers of ended streams that are not cancelled yet.
     ended: Vec<IntoValues<i64, Watching>>,
-    /// A revision that the synced watchers wait for, and for how many turns.
+    /// A revision that the synced watchers wait for, and for how many event-loop iterations.
     awaited: (i64, u32),
     pub revocations: revocation::Revocations,
     pub early: early_progress::EarlyProgress,

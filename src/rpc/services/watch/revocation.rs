@@ -16,7 +16,7 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
 
-/// The number of streams and watchers that one turn checks. Cancelling that many takes about 2 ms.
+/// The number of streams and watchers that one event-loop iteration checks. Cancelling that many takes about 2 ms.
 const CHECKS_PER_TURN: usize = 2_000;
 /// Keys of this length count as one more check.
 const CHECK_BYTES: usize = 4 << 10;
@@ -90,7 +90,7 @@ impl Core {
         }
     }
 
-    /// Continues the check of all streams. Returns true if another turn must follow at once.
+    /// Continues the check of all streams. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
         let (revision, now_ms) = (self.auth_revision(), self.now_ms);
         let state = &mut self.watch.revocations;
