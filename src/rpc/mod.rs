@@ -488,6 +488,7 @@ impl Server {
         deadline = deadline.min(core.scheduler_deadline_ms(now_ms));
         // Wake up for the deadline scan only while some call can time out.
         let waits = !core.proposals.is_empty()
+            || !core.scheduler.orphans.is_empty()
             || !core.maintenance.transfers.is_empty()
             || !core.auth.passwords.is_empty()
             || !core.auth.parked.is_empty();

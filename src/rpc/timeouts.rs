@@ -32,7 +32,9 @@ impl Core {
                     TimeoutCause::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
-                self.scheduler.window.remove(proposal.caller.cost);
+                if proposal.caller.cost > 0 {
+                    self.scheduler.orphans.insert(*id, (proposal.caller, proposal.since_ms));
+                }
                 // The call has spent a part of its timeout in the scheduler. Its proposal must not block others for longer.
                 if !proposal.caller.is_clients_deadline
                     && proposal.since_ms > proposal.caller.since_ms
@@ -50,6 +52,7 @@ impl Core {
             }
             !over
         });
+        self.expire_orphans();
         self.maintenance.transfers.retain(|(caller, _)| {
             let over = caller.deadline_ms <= now_ms;
             if over {

@@ -340,7 +340,9 @@ impl Core {
         refusal: Refusal,
     ) {
         // The call may have timed out already.
-        let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else { return };
+        let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else {
+            return self.finish_orphan(connections, id, None);
+        };
         self.scheduler.window.remove(caller.cost);
         let error = match refusal {
             Refusal::NotLeader | Refusal::Later => error::TIMEOUT,
@@ -384,6 +386,7 @@ impl Core {
         cost: u64,
     ) {
         let Some(Proposal { caller, then, since_ms }) = self.proposals.remove(&outcome.id) else {
+            self.finish_orphan(connections, outcome.id, Some(cost));
             // No call waits for this entry. If a lock call timed out, its key still needs cleanup.
             if let Ok(reply) = outcome.result {
                 self.applied_late(outcome.id, reply);

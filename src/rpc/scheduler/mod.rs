@@ -14,6 +14,7 @@
 pub mod fair_queue;
 pub mod flows;
 pub mod job;
+mod orphans;
 pub mod status;
 mod streams;
 pub mod tasks;
@@ -92,6 +93,7 @@ pub(crate) struct Scheduler {
     /// The cost of checking JWTs since the last turn.
     pub token_cost: u64,
     pub window: WriteWindow,
+    pub orphans: orphans::Orphans,
 }
 
 impl Scheduler {
