@@ -82,7 +82,7 @@ pub const WRITE_WINDOW_COST: u64 = 9_000_000;
 pub const GRANT_READ_MS: u64 = 100;
 /// The input of calls whose token this member does not know yet. Beyond it, a large call does not wait for its login.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
-/// The assumed cost of a write that may be expensive, for each of its ranges, until one of its flow has been applied.
+/// The assumed cost of a write that may be expensive, for each of its unbounded parts, until one of its flow has been applied.
 pub const UNKNOWN_WRITE_COST: u64 = 250_000;
 /// The cost of decoding and validating one compare or operation of a transaction. Applying it costs at least three times as much.
 pub const TXN_PART_COST: u64 = 250;

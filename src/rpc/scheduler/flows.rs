@@ -14,7 +14,7 @@ use crate::rpc::transport::backpressure::share::{Share, Total};
 
 /// An entry of this cost keeps other costly ones out until it is committed. A higher estimate would change nothing, but
 /// would delay the next cheap writes.
-const APPLIED_COST_MAX: u64 = 4 * limits::WRITE_WINDOW_COST;
+pub const APPLIED_COST_MAX: u64 = 4 * limits::WRITE_WINDOW_COST;
 
 #[derive(Default)]
 pub struct Flow {
@@ -153,12 +153,12 @@ impl Flows {
             || self.large_messages.is_beyond_fair_share()
     }
 
-    /// Estimates the cost of a write of this many bytes and ranges from the earlier ones of its class.
+    /// Estimates the cost of a write from the earlier ones of its class, or else from its unbounded `parts`.
     #[inline]
-    pub fn estimate(&self, class: Class, bytes: usize, ranges: u16) -> u32 {
+    pub fn estimate(&self, class: Class, bytes: usize, parts: u16) -> u32 {
         let unknown = match class {
             Class::Write => limits::CALL_COST,
-            _ => (limits::UNKNOWN_WRITE_COST * u64::from(ranges.max(1))).min(APPLIED_COST_MAX),
+            _ => (limits::UNKNOWN_WRITE_COST * u64::from(parts.max(1))).min(APPLIED_COST_MAX),
         };
         let applied = self.get(class).applied_cost.map_or(unknown, u64::from);
         (limits::CALL_COST + applied.max(bytes as u64)).try_into().unwrap_or(u32::MAX)

@@ -5,8 +5,9 @@ use prost::Message;
 
 use super::fair_queue::Tier;
 use crate::node::LARGE_REQUEST_BYTES;
+use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use crate::proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest, txn_of};
@@ -119,15 +120,18 @@ pub fn is_cheap(txn: &TxnRequest) -> bool {
         && txn.success.iter().chain(&txn.failure).all(is_single)
 }
 
-/// The number of compares and operations of `txn` that name a range. Each may take any time.
-pub fn ranges(txn: &TxnRequest) -> usize {
+/// The number of compares and operations of `txn` that name a range or read a stored value. Their size does not limit their cost.
+pub fn unbounded_parts(txn: &TxnRequest) -> usize {
     let of_op = |op: &RequestOp| match &op.request {
         Some(Request::RequestRange(range)) => usize::from(!range.range_end.is_empty()),
         Some(Request::RequestDeleteRange(delete)) => usize::from(!delete.range_end.is_empty()),
-        Some(Request::RequestTxn(nested)) => ranges(nested),
-        Some(Request::RequestPut(_)) | None => 0,
+        Some(Request::RequestTxn(nested)) => unbounded_parts(nested),
+        Some(Request::RequestPut(put)) => usize::from(put.ignore_value),
+        None => 0,
     };
-    let compares = txn.compare.iter().filter(|it| !it.range_end.is_empty()).count();
+    let is_unbounded =
+        |it: &&Compare| !it.range_end.is_empty() || it.target == CompareTarget::Value as i32;
+    let compares = txn.compare.iter().filter(is_unbounded).count();
     compares + txn.success.iter().chain(&txn.failure).map(of_op).sum::<usize>()
 }
 

@@ -14,6 +14,7 @@
 pub mod fair_queue;
 pub mod flows;
 pub mod job;
+mod least_cost;
 mod orphans;
 pub mod status;
 mod streams;
@@ -319,9 +320,9 @@ impl Core {
             return self.measure(|core| core.serve(connections, caller, message, decoded));
         }
         let Some(connection) = connections.get(caller.connection) else { return 0 };
-        let ranges = decoded.as_ref().map_or(0, |it| it.ranges);
+        let parts = decoded.as_ref().map_or(0, |it| it.unbounded_parts);
         (caller.class, caller.cost) =
-            (class, connection.flows.estimate(class, message.len(), ranges));
+            (class, connection.flows.estimate(class, message.len(), parts));
         let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
         // Proposing a cheap write only copies it.
         let lap = (!is_cheap).then(|| self.node.start_lap());
@@ -330,6 +331,10 @@ impl Core {
             self.scheduler.next_long_txn_ms = self.now_ms + limits::LONG_TXN_INTERVAL_MS;
             let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
             caller.cost = caller.cost.max(least);
+        }
+        if decoded.as_ref().is_some_and(|it| it.unbounded_parts > 0 && it.request.is_ok()) {
+            let least = self.least_cost(caller.method, &message).min(flows::APPLIED_COST_MAX);
+            caller.cost = caller.cost.max(least as u32);
         }
         if class != Class::Write {
             // The estimate of a new flow is far too high for a write of a few keys.

@@ -38,3 +38,15 @@ fn entry_keeps_its_part_of_the_window_after_the_deadline_of_its_call() {
     flood.expect_turns_until(|it| backlog(it) == 0);
     assert!(flood.time(0, TXN, &comparing("key/z", 1)) <= 5);
 }
+
+#[test]
+fn earlier_cheap_transaction_does_not_let_many_long_ones_into_the_log() {
+    let mut flood = Flood::new(1);
+    flood.fill(5_000, 0);
+    flood.time(0, TXN, &comparing("key/z", 1));
+    for (key, proposed) in [("key/z", 20), ("key/", 1)] {
+        (0..20).for_each(|_| flood.call(0, TXN, &comparing(key, 40)));
+        assert_eq!(flood.fixture.server.core.proposals.len(), proposed);
+        flood.finish();
+    }
+}

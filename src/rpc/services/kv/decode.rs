@@ -24,8 +24,8 @@ pub struct DecodedRequest {
     pub is_cheap: bool,
     /// The compares and operations of a transaction that were decoded.
     pub parts: u32,
-    /// Those of them that name a range.
-    pub ranges: u16,
+    /// The parts of a write that is not cheap whose cost depends on the store.
+    pub unbounded_parts: u16,
     pub request: Result<ValidRequest, RpcError>,
 }
 
@@ -64,7 +64,8 @@ impl DecodedRequest {
                 return DecodedRequest::of_txn(message, txn_ops_max, limit);
             }
         };
-        DecodedRequest { cost, is_cheap, parts: 0, ranges: 0, request }
+        let unbounded_parts = u16::from(method == Method::DeleteRange && !is_cheap);
+        DecodedRequest { cost, is_cheap, parts: 0, unbounded_parts, request }
     }
 
     /// Decodes and validates a [`ValidRequest::LongTxn`], when the scheduler has chosen it.
@@ -81,14 +82,14 @@ impl DecodedRequest {
     ) -> DecodedRequest {
         let parts_max = parts_max.min(u32::MAX as usize);
         let (mut cost, mut is_cheap, mut parts) = (0, false, parts_max.min(message.len()));
-        let mut ranges = 0;
+        let mut unbounded_parts = 0;
         let request = match decode_txn_up_to(message, parts_max) {
             Err(_) => Err(error::MALFORMED_MESSAGE),
             Ok(None) => at_limit,
             Ok(Some((txn, count))) => {
                 (cost, is_cheap, parts) = (cost::txn(&txn), job::is_cheap(&txn), count);
                 if !is_cheap {
-                    ranges = job::ranges(&txn).try_into().unwrap_or(u16::MAX);
+                    unbounded_parts = job::unbounded_parts(&txn).try_into().unwrap_or(u16::MAX);
                 }
                 validate::txn(&txn, txn_ops_max).map(|()| match is_read_only(&txn) {
                     true => ValidRequest::ReadOnly(txn),
@@ -96,7 +97,7 @@ impl DecodedRequest {
                 })
             }
         };
-        DecodedRequest { cost, is_cheap, parts: parts as u32, ranges, request }
+        DecodedRequest { cost, is_cheap, parts: parts as u32, unbounded_parts, request }
     }
 
     /// The memory of the decoded compares and operations, if they are kept.
