@@ -338,8 +338,8 @@ impl Core {
         }
         if class != Class::Write {
             // The estimate of a new flow is far too high for a write of a few keys.
-            let cost = if is_cheap { message.len() as u64 } else { caller.cost.into() };
-            self.scheduler.window.add_costly(cost.min(limits::WRITE_WINDOW_COST), self.now_ms);
+            let work = if is_cheap { 0 } else { caller.cost.into() };
+            self.scheduler.window.add_costly(message.len() as u64, work, self.now_ms);
         }
         let before = self.scheduler.token_cost;
         self.serve(connections, caller, message, decoded);

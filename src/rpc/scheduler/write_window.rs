@@ -9,6 +9,8 @@ const COST_PER_MS: u64 = 1_000_000;
 const TRICKLE_BURST_MS: u64 = 16;
 /// The cost of large and costly writes that may trickle in a millisecond. That is about one pod in two milliseconds.
 const COSTLY_TRICKLE_PER_MS: u64 = 4_000;
+/// The work of one write holds back the next one for 50 ms at most, because that may belong to another client.
+const TRICKLE_WORK_MAX: u64 = 50 * COSTLY_TRICKLE_PER_MS;
 /// However late the proposals are, there is room for 500 puts. The upper bound exceeds the cost of all puts that can be open.
 const DELAY_LIMIT: DelayLimit = DelayLimit::new(2_000_000..=64_000_000);
 /// Without an outcome for this long, the open proposals may be lost, and must not keep others out.
@@ -65,7 +67,8 @@ impl WriteWindow {
         self.costly_trickle_ms < now_ms
     }
 
-    pub fn add_costly(&mut self, cost: u64, now_ms: u64) {
+    pub fn add_costly(&mut self, bytes: u64, work: u64, now_ms: u64) {
+        let cost = bytes.max(work.min(TRICKLE_WORK_MAX)).min(WRITE_WINDOW_COST);
         self.costly_trickle_ms = now_ms + cost / COSTLY_TRICKLE_PER_MS;
     }
 

@@ -372,6 +372,16 @@ fn modest_large_and_costly_writes_go_on_while_a_checkpoint_is_behind() {
 }
 
 #[test]
+fn long_transaction_hardly_delays_a_large_write_while_a_checkpoint_is_behind() {
+    let mut flood = with_stalled_checkpoint(Node::is_choked);
+    let range = Compare { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
+    let success = vec![op(Request::RequestPut(put("own", Vec::new())))];
+    flood.time(0, TXN, &TxnRequest { compare: vec![range; 127], success, ..Default::default() });
+    assert!(flood.time(1, PUT, &put("a", vec![1; 9_000])) <= 70);
+    assert!(flood.fixture.server.node().is_choked());
+}
+
+#[test]
 fn reads_go_on_while_all_writes_wait_for_a_checkpoint() {
     let mut flood = with_stalled_checkpoint(Node::is_overrun);
     flood.call(0, PUT, &put("a", vec![]));
