@@ -24,6 +24,8 @@ type EventIndices = SmallVec<[u32; 4]>;
 /// Sets how fast the reading of changes speeds up while it lags behind the writes. After this many consecutive calls of
 /// `notify` that leave new revisions undelivered, one call may do twice the normal work.
 const BOOST_CALLS: usize = 32;
+/// Changes match many watchers if their mean is above this.
+const CROWD: usize = 100;
 
 /// Events that were read for synced watchers but not yet sent. Events remain here after a call of `notify` only if that
 /// call stopped in the middle of reading a revision or of sending.
@@ -45,6 +47,8 @@ pub(super) struct LiveDelivery {
     /// Number of consecutive calls of `notify` that left new revisions undelivered. Each one raises the next call's
     /// work limit, so that delivery outpaces the writes.
     boost: usize,
+    /// Whether the last reading of changes has reached its limit because they match many watchers.
+    is_crowded: bool,
 }
 
 /// A batch of events whose sending to the synced watchers takes several calls of `notify`.
@@ -106,6 +110,11 @@ impl LiveDelivery {
 }
 
 impl<S: Copy> WatchHub<S> {
+    /// Whether live delivery is slow because the changes match many watchers.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.live.is_crowded
+    }
+
     /// Sends the events of new revisions to the synced watchers. Each call does bounded work, and leaves the rest for
     /// the next call. [`WatchHub::catch_up`] reports whether any is left.
     pub fn notify(&mut self, reader: Reader<'_>, sink: &mut dyn Sink<S>) -> Result<(), MvccError> {
@@ -143,6 +152,8 @@ impl<S: Copy> WatchHub<S> {
         let from = live.at.take().unwrap_or(Revision::new(self.notified + 1, 0));
         let mut changes = reader.changes(from);
         let mut found = Vec::new();
+        let (mut read, mut matched) = (0, 0);
+        live.is_crowded = false;
         while let Some(change) = changes.next()? {
             let main = change.revision.main;
             let is_next = main > last;
@@ -157,6 +168,7 @@ impl<S: Copy> WatchHub<S> {
                 return Ok(());
             }
             if left == 0 {
+                live.is_crowded = matched > CROWD * read;
                 live.boost += usize::from(is_next);
                 // The budget ran out within a revision. Keep its events, and resume reading at this change.
                 if !is_next {
@@ -191,6 +203,7 @@ impl<S: Copy> WatchHub<S> {
                 }
             }
             left = left.saturating_sub(work(watchers, looked_at));
+            (read, matched) = (read + 1, matched + looked_at);
             if live.pairs.len() + live.set_aside_len >= limits.pairs {
                 self.shed(live);
             }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::fixture::{Fixture, REQUEST_TIMEOUT_MS, frame};
+use super::fixture::{Fixture, Peer, REQUEST_TIMEOUT_MS, frame};
 use super::flood::{DELETE, Flood, GRANT, PUT, RANGE, REVOKE, TXN, get, op, put};
+use super::trio::Trio;
 use crate::node::io::Queue;
 use crate::node::{MemoryBudget, Node};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -648,13 +649,12 @@ fn transactions_of_new_connections_with_many_ranges_enter_the_log_one_by_one() {
     flood.finish();
 }
 
-#[test]
-fn writes_wait_while_their_events_are_late() {
+/// Creates `count` watchers of the prefix `key/` that want no puts.
+fn watch_deletions(fixture: &mut Fixture, peer: &Peer, count: i64) {
     use crate::mvcc::watch::{KeyRange, NewWatcher};
     use crate::rpc::transport::connection::StreamKey;
-    let mut flood = Flood::new(4);
-    let stream = StreamKey::new(flood.peers[0].id, crate::h2::StreamId(1));
-    for id in 0..4_000 {
+    let stream = StreamKey::new(peer.id, crate::h2::StreamId(1));
+    for id in 0..count {
         let range = KeyRange::new("key/".into(), "key0".into());
         let (no_put, no_delete, prev_kv, fragment) = (true, false, false, false);
         let watcher = NewWatcher {
@@ -667,8 +667,34 @@ fn writes_wait_while_their_events_are_late() {
             prev_kv,
             fragment,
         };
-        flood.fixture.server.core.watch.hub.create(watcher, 1);
+        fixture.server.core.watch.hub.create(watcher, 1);
     }
+}
+
+#[test]
+fn late_events_of_many_watchers_at_a_follower_throttle_the_writes_at_the_leader() {
+    let success =
+        Vec::from_iter((0..128).map(|n| op(Request::RequestPut(put(&format!("key/{n}"), vec![])))));
+    let txn = TxnRequest { success, ..Default::default() };
+    for (watchers, is_throttled) in [(1, false), (4_000, true)] {
+        let mut trio = Trio::new(true);
+        let (leader, follower) = (trio.leader, trio.follower);
+        watch_deletions(&mut trio.members[follower], &trio.clients[follower], watchers);
+        for _ in 0..20 {
+            let stream = trio.open(leader, "KV/Txn", "");
+            trio.send(leader, stream, &txn, true);
+        }
+        trio.pass(250);
+        assert_eq!(trio.members[leader].server.node().is_choked(), is_throttled);
+        trio.pass(3_000);
+        assert!(!trio.members[leader].server.node().is_choked());
+    }
+}
+
+#[test]
+fn writes_wait_while_their_events_are_late() {
+    let mut flood = Flood::new(4);
+    watch_deletions(&mut flood.fixture, &flood.peers[0], 4_000);
     let success =
         Vec::from_iter((0..128).map(|n| op(Request::RequestPut(put(&format!("key/{n}"), vec![])))));
     let txn = TxnRequest { success, ..Default::default() };
