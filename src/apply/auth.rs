@@ -7,7 +7,7 @@ use super::envelope::{self, Request};
 use super::omitted::Omitted;
 use super::{Applier, ApplyError, Reply, state};
 use crate::auth::access::{self, Need, Visit};
-use crate::auth::{self, Auth, Identity};
+use crate::auth::{self, Auth, AuthError, Identity, Right};
 use crate::lease::LeaseId;
 use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::AlarmType;
@@ -50,33 +50,45 @@ impl Applier {
             Need::Keys { right, key, range_end } => {
                 Ok(self.auth.permits(who, right, key, range_end)?)
             }
-            Need::Lease { right, lease } => {
-                // etcd skips this check for an administrator, even if the token is outdated.
-                if !self.lessor.contains(LeaseId(lease)) || self.auth.require_admin(who).is_ok() {
-                    return Ok(());
+            Need::Lease { right, lease } => match self.denied_key(who, right, lease)? {
+                Some((_, error)) => Err(error.into()),
+                None => Ok(()),
+            },
+        }
+    }
+
+    /// The first key of a lease on which `who` lacks `right`, and the error for it.
+    pub(super) fn denied_key(
+        &self,
+        who: &Identity,
+        right: Right,
+        lease: i64,
+    ) -> Result<Option<(Vec<u8>, AuthError)>, MvccError> {
+        // etcd skips this check for an administrator, even if the token is outdated.
+        if !self.lessor.contains(LeaseId(lease)) || self.auth.require_admin(who).is_ok() {
+            return Ok(None);
+        }
+        let mut keys = self.mvcc.reader(self.store.view()).keys_of_lease(lease);
+        // Keys before `until` are known to be permitted. `passed` counts those stepped over so far.
+        let (mut until, mut passed) = (&b""[..], 0);
+        while let Some(key) = keys.next()? {
+            self.lease_keys_checked.update(|count| count + 1);
+            if key < until {
+                passed += 1;
+                // A lease may have very many keys. A seek skips them, but costs more than a few steps.
+                if passed == PASSED_MAX {
+                    keys.go_to(until);
                 }
-                let mut keys = self.mvcc.reader(self.store.view()).keys_of_lease(lease);
-                // Keys before `until` are known to be permitted. `passed` counts those stepped over so far.
-                let (mut until, mut passed) = (&b""[..], 0);
-                while let Some(key) = keys.next()? {
-                    self.lease_keys_checked.update(|count| count + 1);
-                    if key < until {
-                        passed += 1;
-                        // A lease may have very many keys. A seek skips them, but costs more than a few steps.
-                        if passed == PASSED_MAX {
-                            keys.go_to(until);
-                        }
-                        continue;
-                    }
-                    match self.auth.permitted_until(who, right, key)? {
-                        Some(end) => (until, passed) = (end, 0),
-                        // The permitted range has no end, so it includes all remaining keys.
-                        None => return Ok(()),
-                    }
-                }
-                Ok(())
+                continue;
+            }
+            match self.auth.permitted_until(who, right, key) {
+                Ok(Some(end)) => (until, passed) = (end, 0),
+                // The permitted range has no end, so it includes all remaining keys.
+                Ok(None) => break,
+                Err(error) => return Ok(Some((key.to_vec(), error))),
             }
         }
+        Ok(None)
     }
 
     /// Checks that the user `who` has all permissions for the encoded `request`, before the request is proposed to

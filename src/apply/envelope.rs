@@ -236,6 +236,12 @@ impl Cause {
     }
 }
 
+/// The name of the user who has made the request in an entry.
+pub(super) fn user_of(entry: &[u8]) -> String {
+    let header = field_of(entry, HEADER_FIELD).and_then(|it| RequestHeader::decode(it).ok());
+    header.unwrap_or_default().username
+}
+
 /// The ID of the lease that an entry grants. `None` for any other entry.
 pub fn granted_lease(entry: &[u8]) -> Option<i64> {
     LeaseGrantRequest::decode(request_of(entry, Kind::LeaseGrant)?).ok().map(|request| request.id)

@@ -28,6 +28,7 @@ pub(crate) mod starts;
 mod state;
 pub(crate) mod terms;
 pub(crate) mod waiting_changes;
+mod waiting_denials;
 
 use prost::Message;
 

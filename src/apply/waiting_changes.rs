@@ -1,4 +1,4 @@
-//! Finds the unapplied log entries that could revoke the permission to renew a lease, without decoding them fully.
+//! Finds the unapplied log entries that could change a lease or revoke the permission to renew it, without decoding them fully.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,17 +7,22 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use super::Applier;
 use super::envelope::{self, Kind, fields};
+use super::waiting_denials::Denials;
 use crate::auth::{Auth, Identity, Kind as AuthKind, Right};
 use crate::lease::LeaseId;
 
-/// The field of a put's key, and of the name in a request about a user or a role.
+/// The field of the key of a put or a deletion, and of the name in a request about a user or a role.
 const NAME: u32 = 1;
+const RANGE_END: u32 = 2;
 const PUT_LEASE: u32 = 3;
 const TXN_BRANCHES: [u32; 2] = [2, 3];
 const OPERATION_PUT: u32 = 2;
+const OPERATION_DELETE: u32 = 3;
 const OPERATION_TXN: u32 = 4;
 /// Of a lease with more keys, only the range around them is kept.
 const KEYS_MAX: usize = 16;
+/// One search covers about this many operations, which take 3 ms.
+pub const SEARCHED_OPERATIONS: usize = 25_000;
 
 /// The first and the last key that may be attached to a lease, and all of them if they are few.
 struct Attached {
@@ -33,32 +38,51 @@ pub struct WaitingChanges {
     users: BTreeSet<Bytes>,
     roles: BTreeSet<Bytes>,
     enables_auth: bool,
+    /// The leases that may be revoked, or whose remaining TTL is recorded.
+    changed: BTreeSet<i64>,
+    denials: Denials,
 }
 
 impl WaitingChanges {
-    /// Adds an entry that `applier` has not applied. Returns the number of its operations.
+    /// The leases that the unapplied `entries` may revoke, or whose remaining TTL they record.
+    pub fn changed_leases<'e>(
+        entries: impl Iterator<Item = &'e Bytes>,
+        applier: &Applier,
+    ) -> BTreeSet<i64> {
+        let (mut changes, mut operations) = (WaitingChanges::default(), 0);
+        for entry in entries {
+            match operations < SEARCHED_OPERATIONS {
+                true => operations += changes.add(entry, applier),
+                false => changes.changed.extend(envelope::changed_leases(entry)),
+            }
+        }
+        changes.changed
+    }
+
+    /// Adds an entry that `applier` has not applied. Returns the number of its operations, and of the keys that it has read.
     pub fn add(&mut self, entry: &Bytes, applier: &Applier) -> usize {
         let (mut transactions, mut operations) = (Vec::new(), 1);
+        let keys_before = applier.lease_keys_checked.get();
+        self.denials.begin_entry(entry, applier);
         self.granted.extend(envelope::granted_lease(entry));
         for (field, request) in fields(entry) {
-            let name = || entry.slice_ref(last_name(request));
             match AuthKind::ALL.iter().find(|kind| **kind as u32 == field) {
-                Some(AuthKind::Enable) => self.enables_auth |= !applier.auth.is_enabled(),
-                Some(
-                    AuthKind::UserDelete | AuthKind::UserChangePassword | AuthKind::UserRevokeRole,
-                ) => {
-                    self.users.insert(name());
+                Some(_) if self.denials.denies_admin(applier) => {}
+                Some(kind) => self.add_auth(*kind, entry.slice_ref(last(NAME, request)), applier),
+                None if field == Kind::Put as u32 => self.add_put(entry, request, applier),
+                None if field == Kind::DeleteRange as u32 => {
+                    self.add_delete(entry, request, applier)
                 }
-                Some(
-                    AuthKind::RoleDelete
-                    | AuthKind::RoleGrantPermission
-                    | AuthKind::RoleRevokePermission,
-                ) => {
-                    self.roles.insert(name());
+                None if field == Kind::Txn as u32 => transactions.push(request),
+                None if field == Kind::LeaseRevoke as u32 => {
+                    // A revocation deletes keys, but no other lease has them.
+                    let is_permitted = |it: &i64| !self.denials.denies_lease(applier, *it);
+                    self.changed.extend(envelope::changed_leases(entry).filter(is_permitted));
                 }
-                _ if field == Kind::Put as u32 => self.add_put(entry, request, applier),
-                _ if field == Kind::Txn as u32 => transactions.push(request),
-                _ => {}
+                None if field == Kind::LeaseCheckpoint as u32 => {
+                    self.changed.extend(envelope::changed_leases(entry));
+                }
+                None => {}
             }
         }
         while let Some(txn) = transactions.pop() {
@@ -67,18 +91,52 @@ impl WaitingChanges {
                 operations += 1;
                 match field {
                     OPERATION_PUT => self.add_put(entry, request, applier),
+                    OPERATION_DELETE => self.add_delete(entry, request, applier),
                     OPERATION_TXN => transactions.push(request),
                     _ => {}
                 }
             }
         }
-        operations
+        operations + (applier.lease_keys_checked.get() - keys_before) as usize
+    }
+
+    fn add_auth(&mut self, kind: AuthKind, name: Bytes, applier: &Applier) {
+        match kind {
+            AuthKind::Enable => self.enables_auth |= !applier.auth.is_enabled(),
+            AuthKind::UserDelete | AuthKind::UserChangePassword | AuthKind::UserRevokeRole => {
+                self.users.insert(name);
+            }
+            AuthKind::RoleDelete
+            | AuthKind::RoleGrantPermission
+            | AuthKind::RoleRevokePermission => {
+                self.roles.insert(name);
+            }
+            _ => {}
+        }
+        if matches!(
+            kind,
+            AuthKind::Disable | AuthKind::UserGrantRole | AuthKind::RoleGrantPermission
+        ) {
+            self.denials.note_grant();
+        }
+    }
+
+    fn add_delete(&mut self, entry: &Bytes, delete: &[u8], applier: &Applier) {
+        let [key, end] = [NAME, RANGE_END].map(|field| entry.slice_ref(last(field, delete)));
+        self.denials.note_write(applier, key, end);
     }
 
     fn add_put(&mut self, entry: &Bytes, put: &[u8], applier: &Applier) {
+        let key = entry.slice_ref(last(NAME, put));
+        let is_permitted = self.denials.note_write(applier, key.clone(), Bytes::new());
         let exists = |id: &i64| applier.lessor.contains(LeaseId(*id)) || self.granted.contains(id);
         let Some(lease) = lease_of(put).filter(exists) else { return };
-        let key = entry.slice_ref(last_name(put));
+        // The lease may be revoked and granted again, without its keys.
+        if !is_permitted
+            || (!self.changed.contains(&lease) && self.denials.denies_lease(applier, lease))
+        {
+            return;
+        }
         let new = || Attached { bounds: (key.clone(), key.clone()), keys: Some(Vec::new()) };
         let Attached { bounds, keys } = self.attached.entry(lease).or_insert_with(new);
         if key < bounds.0 {
@@ -107,8 +165,8 @@ impl WaitingChanges {
 }
 
 /// If a field is repeated, the last one counts.
-fn last_name(request: &[u8]) -> &[u8] {
-    fields(request).filter(|(field, _)| *field == NAME).last().map_or(&[], |(_, name)| name)
+fn last(number: u32, request: &[u8]) -> &[u8] {
+    fields(request).filter(|(field, _)| *field == number).last().map_or(&[], |(_, bytes)| bytes)
 }
 
 fn lease_of(mut put: &[u8]) -> Option<i64> {

@@ -21,6 +21,7 @@ use prost::Message;
 
 use crate::apply::Notice;
 use crate::apply::envelope::{self, Kind};
+use crate::apply::waiting_changes::WaitingChanges;
 use crate::lease::LeaseId;
 use crate::node::limits::{
     EARLY_RENEWALS_MS, LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS,
@@ -350,15 +351,21 @@ impl Node {
             return;
         }
         self.requests.leases.next_examination_ms = self.now_ms + EARLY_RENEWALS_MS;
-        let changed = BTreeSet::from_iter(
-            self.raft.unapplied().flat_map(|it| envelope::changed_leases(&it.data)),
-        );
+        let entries = || self.raft.unapplied().map(|it| &it.data);
+        let mut changed =
+            BTreeSet::from_iter(entries().flat_map(|it| envelope::changed_leases(it)));
+        let confirmed = Vec::from_iter(confirmed.map(|(_, requests)| requests));
+        let is_changed = |it: &LeaseRequest| changed.contains(&it.lease.0);
+        // Only a longer search can tell that a revocation will be denied.
+        if self.applier.auth.is_enabled() && confirmed.iter().any(|it| it.iter().any(is_changed)) {
+            changed = WaitingChanges::changed_leases(entries(), &self.applier);
+        }
         let is_safe = |it: &mut LeaseRequest| {
             it.kind == RequestKind::Renew
                 && self.applier.lessor.contains(it.lease)
                 && !changed.contains(&it.lease.0)
         };
-        let safe = Vec::from_iter(confirmed.flat_map(|(_, it)| it.extract_if(.., is_safe)));
+        let safe = Vec::from_iter(confirmed.into_iter().flat_map(|it| it.extract_if(.., is_safe)));
         safe.into_iter().for_each(|request| self.serve_lease_request(request));
     }
 

@@ -36,6 +36,7 @@ impl World {
     fn new() -> World {
         let mut fixture = Fixture::ready();
         fixture.add_writer("u", "w", "x");
+        fixture.add_writer("v", "v", "w");
         fixture.secure();
         fixture.server.auth_options_mut().client_cert_auth = true;
         let (root, user, token) = (fixture.connect(), fixture.connect(), fixture.log_in("u", "u"));
@@ -300,54 +301,96 @@ fn role_cannot_grow_beyond_its_limit_but_its_permissions_can_be_lowered() {
     );
 }
 
+/// The user, the type and the bytes of a request in the log.
+type Entry = (&'static str, u32, Vec<u8>);
+
+fn puts(user: &'static str, lease: i64, keys: impl IntoIterator<Item = String>) -> Entry {
+    let put = |key: String| pb::PutRequest { key: key.into(), lease, ..Default::default() };
+    let op = |key| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(key))) };
+    let txn = pb::TxnRequest { success: keys.into_iter().map(op).collect(), ..Default::default() };
+    (user, Kind::Txn as u32, txn.encode_to_vec())
+}
+
+fn delete_user(user: &'static str, name: &str) -> Entry {
+    let request = pb::AuthUserDeleteRequest { name: name.to_owned() };
+    (user, crate::auth::Kind::UserDelete as u32, request.encode_to_vec())
+}
+
+/// Renews lease 7 of `u`, which has the key `w`, behind a long entry and `entries`. The user `v` may write `[v, w)`.
+/// Returns whether the renewal has passed them, and its TTL or its error.
+fn renew_behind(entries: Vec<Entry>) -> (bool, Result<i64, String>) {
+    let propose = |world: &mut World, (user, field, request): Entry| {
+        let who = Identity { user: user.to_owned(), revision: u64::MAX };
+        world.fixture.server.node_mut().propose_for(Some(&who), field, &request).unwrap();
+    };
+    let mut world = World::new();
+    world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
+    propose(&mut world, puts("root", 0, (0..200).map(|at| format!("k{at}"))));
+    propose(&mut world, puts("u", 7, ["w".to_owned()]));
+    world.settle();
+    let slices = crate::apply::Slices { compared_keys: 1, weight_min: 1, cost: 1 };
+    world.fixture.server.node_mut().set_slices(slices);
+    // Proposed directly, because the scheduler would hold writes back.
+    let (key, range_end) = ("k".into(), "l".into());
+    let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }];
+    let long = pb::TxnRequest { compare, ..Default::default() }.encode_to_vec();
+    let count = entries.len() + 1;
+    propose(&mut world, ("root", Kind::Txn as u32, long));
+    entries.into_iter().for_each(|entry| propose(&mut world, entry));
+    (0..2).for_each(|_| world.fixture.settle());
+    let stream = world.open("/etcdserverpb.Lease/LeaseKeepAlive");
+    world.user.message(&mut world.fixture, stream, &pb::LeaseKeepAliveRequest { id: 7 }, true);
+    world.fixture.now_ms += 30;
+    world.fixture.settle();
+    world.user.take(&mut world.fixture);
+    assert_eq!(world.fixture.server.node().unapplied(), count);
+    let has_passed = world.user.status(stream).0.is_some();
+    (0..20).for_each(|_| world.settle());
+    let result = match world.user.status(stream).1 {
+        "" => Ok(world.user.answers[&stream].message::<pb::LeaseKeepAliveResponse>().ttl),
+        error => Err(error.to_owned()),
+    };
+    (has_passed, result)
+}
+
 #[test]
 fn renewal_passes_a_long_entry_unless_a_later_one_may_take_its_permission() {
-    let puts_with = |lease: i64, keys: Vec<String>| {
-        let put = |key: String| pb::PutRequest { key: key.into(), lease, ..Default::default() };
-        let op =
-            |key| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(key))) };
-        let txn =
-            pb::TxnRequest { success: keys.into_iter().map(op).collect(), ..Default::default() };
-        (Kind::Txn as u32, txn.encode_to_vec())
-    };
-    let puts = |keys| puts_with(7, keys);
-    let own = |count: usize| Vec::from_iter((0..count).map(|at| format!("w{at}")));
-    let delete_user = |name: &str| {
-        let request = pb::AuthUserDeleteRequest { name: name.to_owned() };
-        (crate::auth::Kind::UserDelete as u32, request.encode_to_vec())
-    };
-    for ((field, request), error) in [
-        (puts(own(1)), ""),
-        (puts(own(100)), ""),
-        (delete_user("other"), ""),
-        (puts(vec!["secret".to_owned()]), DENIED),
-        (puts([own(100), vec!["x".to_owned()]].concat()), DENIED),
-        (delete_user("u"), "etcdserver: invalid auth token"),
+    let own = |count: usize| (0..count).map(|at| format!("w{at}"));
+    for entry in [puts("root", 7, own(1)), puts("root", 7, own(100)), delete_user("root", "v")] {
+        assert_eq!(renew_behind(vec![entry]), (true, Ok(60)));
+    }
+    for (entry, error) in [
+        (puts("root", 7, ["secret".to_owned()]), DENIED),
+        (puts("root", 7, own(100).chain(["x".to_owned()])), DENIED),
+        (delete_user("root", "u"), "etcdserver: invalid auth token"),
     ] {
-        let mut world = World::new();
-        world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
-        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
-        let (txn, fill) = puts_with(0, (0..200).map(|at| format!("k{at}")).collect());
-        world.fixture.server.node_mut().propose_for(Some(&root), txn, &fill).unwrap();
-        world.settle();
-        let node = world.fixture.server.node_mut();
-        node.set_slices(crate::apply::Slices { compared_keys: 1, weight_min: 1, cost: 1 });
-        // Proposed directly, because the scheduler would hold writes back.
-        let (key, range_end) = ("k".into(), "l".into());
-        let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }];
-        let long = pb::TxnRequest { compare, ..Default::default() }.encode_to_vec();
-        for (field, request) in [(txn, long), (field, request)] {
-            node.propose_for(Some(&root), field, &request).unwrap();
-        }
-        (0..2).for_each(|_| world.fixture.settle());
-        let stream = world.open("/etcdserverpb.Lease/LeaseKeepAlive");
-        world.user.message(&mut world.fixture, stream, &pb::LeaseKeepAliveRequest { id: 7 }, true);
-        world.fixture.now_ms += 30;
-        world.fixture.settle();
-        world.user.take(&mut world.fixture);
-        assert_eq!(world.fixture.server.node().unapplied(), 2);
-        assert_eq!(world.user.status(stream).0, error.is_empty().then_some("0"), "{error}");
-        (0..20).for_each(|_| world.settle());
-        assert_eq!(world.user.status(stream).1, error);
+        assert_eq!(renew_behind(vec![entry]), (false, Err(error.to_owned())));
+    }
+}
+
+#[test]
+fn renewal_passes_entries_that_will_be_denied() {
+    let attach = || puts("v", 7, ["v".to_owned()]);
+    let revoke =
+        || ("v", Kind::LeaseRevoke as u32, pb::LeaseRevokeRequest { id: 7 }.encode_to_vec());
+    let delete = |user, key: &'static str, end: &'static str| {
+        let (key, range_end) = (key.into(), end.into());
+        let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+        (user, Kind::DeleteRange as u32, request.encode_to_vec())
+    };
+    let grant_role = |user| {
+        let request = pb::AuthUserGrantRoleRequest { user: "v".to_owned(), role: "u".to_owned() };
+        (user, crate::auth::Kind::UserGrantRole as u32, request.encode_to_vec())
+    };
+    // None of these lets `v` use the lease.
+    let others =
+        [delete("v", "w", ""), delete("v", "v", "w"), delete("u", "w1", "w2"), grant_role("v")];
+    for entry in [attach(), revoke(), delete_user("v", "u"), delete_user("", "u")] {
+        assert_eq!(renew_behind([&others[..], &[entry]].concat()), (true, Ok(60)));
+    }
+    let detach = puts("u", 0, ["w".to_owned()]);
+    for first in [delete("u", "w", ""), delete("root", "u", "\0"), detach, grant_role("root")] {
+        assert_eq!(renew_behind(vec![first.clone(), attach()]), (false, Err(DENIED.to_owned())));
+        assert_eq!(renew_behind(vec![first, revoke()]), (false, Ok(0)));
     }
 }

@@ -4,16 +4,15 @@
 //! before it cannot take their permission away. Otherwise a long entry would let leases expire. A follower that
 //! cannot decide in time leaves the decision to the leader ([`super::delegation`]).
 
-use crate::apply::waiting_changes::WaitingChanges;
+use crate::apply::waiting_changes::{SEARCHED_OPERATIONS, WaitingChanges};
 use crate::auth::Identity;
 use crate::lease::LeaseId;
 use crate::raft::{EntryKind, NodeId};
 use crate::rpc::Core;
 use crate::rpc::error::{self, RpcError};
 
-/// The waiting entries are searched at most this often, and for about this many operations, which take 3 ms.
+/// The waiting entries are searched at most this often.
 const SEARCH_MS: u64 = 20;
-const SEARCHED_OPERATIONS: usize = 50_000;
 /// A follower waits this long for a state that is new enough.
 const FOLLOWER_WAIT_MS: u64 = 100;
 
