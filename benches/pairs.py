@@ -22,6 +22,7 @@ LOADS = {
     "reads": ("put --prefill 10000 -n 1", "range --keys 10000"),
     "lists": ("put --prefill 10000 --value-size 1024 -n 1", "range --keys 10000 --limit 500 -s 1"),
     "kubernetes": ("put -n 1", KUBERNETES),
+    "connections": ("put -n 10", "range --serializable --keys 10 -c 20 -s 1 --reconnect"),
 }
 TIMEOUT_S = 120
 
@@ -52,11 +53,16 @@ def spawn(stack: ExitStack, command: list[str]) -> subprocess.Popen[bytes]:
     return process
 
 
-def start(stack: ExitStack, binary: str, members: int, command: list[str]) -> Cluster:
+def start(
+    stack: ExitStack, binary: str, members: int, command: list[str], tls: bool = False
+) -> Cluster:
     """Starts each member with `command` and its own flags."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     urls = [f"http://127.0.0.1:{port}" for port in free_ports(2 * members)]
     clients, peers = urls[:members], urls[members:]
+    if tls:
+        clients = [url.replace("http:", "https:") for url in clients]
+        command = [*command, "--auto-tls"]
     initial = ",".join(f"m{at}={url}" for at, url in enumerate(peers))
     processes = []
     for at, (client, peer) in enumerate(zip(clients, peers, strict=True)):
@@ -67,20 +73,32 @@ def start(stack: ExitStack, binary: str, members: int, command: list[str]) -> Cl
     endpoints = ",".join(url.removeprefix("http://") for url in clients)
     health = [binary, "ctl", f"--endpoints={endpoints}", "--dial-timeout=60s"]
     health += ["--command-timeout=60s", "endpoint", "health"]
+    health += ["--insecure-skip-tls-verify"] if tls else []
     subprocess.run(health, check=True, capture_output=True, timeout=TIMEOUT_S)
     return Cluster(directory, endpoints, processes)
 
 
-def throughputs(binaries: list[str], load: str, members: int, seconds: int) -> list[float]:
-    """Returns the requests per second of each binary. The first one generates all loads."""
+def throughputs(binaries: list[str], load: str, options: argparse.Namespace) -> list[float]:
+    """Returns the requests per second of each binary.
+
+    The first one generates all loads. With TLS, each generates its own, with its own TLS library.
+    """
     server_core, load_core = sorted(os.sched_getaffinity(0))[:2]
-    prepare, measure = LOADS[load]
+    (prepare, measure), seconds, tls = LOADS[load], options.seconds, options.tls
     with ExitStack() as stack:
-        clusters = [start(stack, it, members, on_core(server_core, it)) for it in binaries]
+        clusters = [
+            start(stack, it, options.members, on_core(server_core, it), tls) for it in binaries
+        ]
         for arguments in [prepare, f"{measure} -d {seconds}s"]:
             runs = []
-            for cluster in clusters:
-                command = [*on_core(load_core, binaries[0]), "bench", *arguments.split(), "--quiet"]
+            for binary, cluster in zip(binaries, clusters, strict=True):
+                command = on_core(load_core, binary if tls else binaries[0])
+                command += [
+                    "bench",
+                    *arguments.split(),
+                    "--quiet",
+                    *(["--insecure"] if tls else []),
+                ]
                 command += [f"--endpoints={cluster.endpoints}", f"--json={cluster.directory}/json"]
                 runs.append(spawn(stack, command))
             if any(run.wait(TIMEOUT_S + seconds) != 0 for run in runs):
@@ -93,6 +111,7 @@ def main() -> None:
     parser.add_argument("old")
     parser.add_argument("new")
     parser.add_argument("--members", type=int, default=1)
+    parser.add_argument("--tls", action="store_true", help="for clients")
     parser.add_argument("--pairs", type=int, default=7)
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=list(LOADS), default=list(LOADS))
@@ -103,7 +122,7 @@ def main() -> None:
             # The binaries take turns at starting first.
             order = 1 if pair % 2 == 0 else -1
             binaries = [options.old, options.new][::order]
-            old, new = throughputs(binaries, load, options.members, options.seconds)[::order]
+            old, new = throughputs(binaries, load, options)[::order]
             ratios.append(new / old)
         median, low, high = statistics.median(ratios), min(ratios), max(ratios)
         print(f"{load}: new / old = {median:.3f} ({low:.2f} to {high:.2f})", flush=True)
