@@ -114,6 +114,8 @@ pub struct Groups {
     /// For each prefix length, the number of distinct prefixes of that length that are watched.
     prefix_lengths: BTreeMap<usize, usize>,
     others: Intervals,
+    /// Those of `others` that have synced watchers.
+    synced_others: Intervals,
 }
 
 /// The end is `None` unless the kind is `Other`.
@@ -164,17 +166,25 @@ impl Groups {
 
     /// Notes that the watcher with the index `member` is synced. Returns its position in the group.
     pub fn add_synced(&mut self, id: GroupId, member: u32) -> u32 {
-        let members = &mut self.groups[id.0 as usize].members;
+        let Group { members, kind, .. } = &mut self.groups[id.0 as usize];
         members.push(member);
-        members.len() as u32 - 1
+        let position = members.len() as u32 - 1;
+        if position == 0 && *kind == Kind::Other {
+            self.synced_others.insert(id, &ranges(&self.groups));
+        }
+        position
     }
 
     /// Notes that the watcher at `position` is no longer synced. The last synced one moves into the gap, and is returned
     /// so that the caller can record its new position.
     pub fn remove_synced(&mut self, id: GroupId, position: u32) -> Option<u32> {
-        let members = &mut self.groups[id.0 as usize].members;
+        let Group { members, kind, .. } = &mut self.groups[id.0 as usize];
         members.swap_remove(position as usize);
-        members.get(position as usize).copied()
+        let moved = members.get(position as usize).copied();
+        if members.is_empty() && *kind == Kind::Other {
+            self.synced_others.remove(id, &ranges(&self.groups));
+        }
+        moved
     }
 
     fn insert(&mut self, range: KeyRange, kind: Kind) -> GroupId {
@@ -218,11 +228,20 @@ impl Groups {
 
     /// Appends to `found` each group of watchers whose key range contains `key`.
     pub fn matching(&self, key: &[u8], found: &mut Vec<GroupId>) {
+        self.matching_in(&self.others, key, found);
+    }
+
+    /// Like [`Groups::matching`], but may leave out groups without synced watchers.
+    pub fn matching_synced(&self, key: &[u8], found: &mut Vec<GroupId>) {
+        self.matching_in(&self.synced_others, key, found);
+    }
+
+    fn matching_in(&self, others: &Intervals, key: &[u8], found: &mut Vec<GroupId>) {
         found.extend(self.find(Kind::Single, key));
         for len in self.prefix_lengths.range(..=key.len()).map(|(len, _)| *len) {
             found.extend(self.find(Kind::Prefix, &key[..len]));
         }
-        self.others.find(key, &ranges(&self.groups), found);
+        others.find(key, &ranges(&self.groups), found);
     }
 
     /// Looks up the group of watchers that watch exactly the key `start`, or the prefix `start`, as `kind` selects.

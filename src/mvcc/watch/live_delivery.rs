@@ -12,6 +12,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::events::{Bounds, DeferredEvents, Events};
+use super::groups::GroupId;
 use super::{Owner, RESPONSE_COST_BYTES, Sink, WatchHub, WatcherSlot, work};
 use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
@@ -24,8 +25,6 @@ type EventIndices = SmallVec<[u32; 4]>;
 /// Sets how fast the reading of changes speeds up while it lags behind the writes. After this many consecutive calls of
 /// `notify` that leave new revisions undelivered, one call may do twice the normal work.
 const BOOST_CALLS: usize = 32;
-/// Changes match many watchers if their mean is above this.
-const CROWD: usize = 100;
 
 /// Events that were read for synced watchers but not yet sent. Events remain here after a call of `notify` only if that
 /// call stopped in the middle of reading a revision or of sending.
@@ -49,6 +48,8 @@ pub(super) struct LiveDelivery {
     boost: usize,
     /// Whether the last reading of changes has reached its limit because they match many watchers.
     is_crowded: bool,
+    /// The number of watchers that the changes of the current revision have matched, each change counted separately.
+    matches: usize,
 }
 
 /// A batch of events whose sending to the synced watchers takes several calls of `notify`.
@@ -168,7 +169,7 @@ impl<S: Copy> WatchHub<S> {
                 return Ok(());
             }
             if left == 0 {
-                live.is_crowded = matched > CROWD * read;
+                live.is_crowded = matched > limits.crowd * read;
                 live.boost += usize::from(is_next);
                 // The budget ran out within a revision. Keep its events, and resume reading at this change.
                 if !is_next {
@@ -184,10 +185,11 @@ impl<S: Copy> WatchHub<S> {
                 live.put_aside();
             }
             live.events.next();
-            self.groups.matching(change.key, &mut found);
+            found.clear();
+            self.groups.matching_synced(change.key, &mut found);
             let (mut watchers, mut looked_at) = (0, found.len());
-            for group in found.drain(..) {
-                let members = &self.groups.get(group).members;
+            for group in &found {
+                let members = &self.groups.get(*group).members;
                 looked_at += members.len();
                 for index in members {
                     let watcher = &self.watchers[*index as usize];
@@ -204,6 +206,10 @@ impl<S: Copy> WatchHub<S> {
             }
             left = left.saturating_sub(work(watchers, looked_at));
             (read, matched) = (read + 1, matched + looked_at);
+            live.matches = looked_at + if is_next { 0 } else { live.matches };
+            if live.matches >= limits.pairs && looked_at > limits.crowd {
+                self.shed_crowd(live, &found);
+            }
             if live.pairs.len() + live.set_aside_len >= limits.pairs {
                 self.shed(live);
             }
@@ -363,6 +369,24 @@ impl<S: Copy> WatchHub<S> {
         sink.events(to, revision, &events.fields(numbers, prev_kv, deferred));
         reader.view().charge(bytes as u64);
         Ok(bytes)
+    }
+
+    /// Makes the watchers of the largest of `groups` unsynced, because a huge revision would take too long with them.
+    fn shed_crowd(&mut self, live: &mut LiveDelivery, groups: &[GroupId]) {
+        let members = |group: &GroupId| &self.groups.get(*group).members;
+        let is_large = |group: &GroupId| members(group).len() > self.limits.crowd;
+        let has_large = groups.iter().any(is_large);
+        let shed = groups.iter().filter(|it| !has_large || is_large(it)).flat_map(members);
+        let shed = Vec::from_iter(shed.copied());
+        live.put_aside();
+        for index in shed {
+            let watcher = &mut self.watchers[index as usize];
+            let (slot, next) = (watcher.slot(index), watcher.next.max(self.notified + 1));
+            watcher.is_heavy = true;
+            live.set_aside_len -= live.set_aside.remove(&slot).map_or(0, |it| it.len());
+            live.unbuffered.remove(&slot);
+            self.mark_unsynced(slot, next);
+        }
     }
 
     /// Drops all buffered events, to bound memory when there are too many. The watchers that were to receive them

@@ -71,6 +71,8 @@ struct Limits {
     /// Maximum number of buffered events, counting an event once for each watcher that receives it. Beyond this, some
     /// watchers' events are dropped from memory, and those watchers read them from the store later.
     pairs: usize,
+    /// A change that matches more watchers than this matches a crowd.
+    crowd: usize,
     /// Maximum number of revisions in one response to an unsynced watcher (etcd: `watchBatchMaxRevs`).
     revisions: u32,
     /// Maximum number of concurrent scans of past changes, each shared by many unsynced watchers. One scan serves
@@ -93,6 +95,7 @@ const LIMITS: Limits = Limits {
     response_bytes: 4 << 20,
     pairs_at_once: 10_000,
     pairs: 4 << 20,
+    crowd: 100,
     revisions: 1_000,
     scans: 4,
     members: 1 << 16,

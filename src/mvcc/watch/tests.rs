@@ -123,6 +123,7 @@ impl Limits {
             scans: up_to(3),
             members: up_to(4),
             far_revisions: up_to(4) as i64,
+            crowd: up_to(8),
         }
     }
 }
@@ -475,6 +476,33 @@ fn huge_revision_is_sent_in_one_response_without_being_buffered() {
     assert_eq!(Vec::from_iter(sizes), [[2_000], [1_000], [1]]);
     assert_eq!(bench.sink.long_total, 2);
     assert_eq!(bench.hub.events_total, 3_001);
+}
+
+#[test]
+fn huge_revision_with_many_watchers_hardly_delays_the_events_of_others() {
+    for (is_one_range, no_delete) in [(true, false), (true, true), (false, false), (false, true)] {
+        let mut bench = Bench::new(1);
+        (0..2_000).for_each(|n| _ = bench.fixture.put(&format!("k{n:04}"), "x"));
+        let current = bench.fixture.mvcc.current_revision();
+        let limits = Limits { buffer_bytes: 1_000, pairs: 20_000, ..LIMITS };
+        bench.hub = WatchHub { limits, ..WatchHub::new(current) };
+        for id in 1..=500 {
+            let end = if is_one_range { "l".to_owned() } else { format!("l{id}") };
+            let (range, stream) = (KeyRange::new("k".into(), end.into()), id as u64);
+            let new = NewWatcher { range, stream, no_delete, ..watch_of(id, "", 0) };
+            bench.hub.create(new, current);
+        }
+        let other = bench.hub.create(NewWatcher { stream: 0, ..watch_of(0, "z", 0) }, current);
+        bench.fixture.delete("k", "l");
+        let later = bench.fixture.put("z", "x");
+        for _ in 0..3 {
+            bench.hub.notify(bench.fixture.reader(), &mut bench.sink).unwrap();
+        }
+        assert!(bench.hub.notified() == later && bench.hub.all_synced([other]));
+        bench.feed_all();
+        assert_eq!(bench.hub.events_total, if no_delete { 1 } else { 500 * 2_000 + 1 });
+        assert_eq!(bench.hub.unsynced(), 0);
+    }
 }
 
 #[test]
