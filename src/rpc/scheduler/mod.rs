@@ -264,7 +264,7 @@ impl Core {
             return Some(Resource::Output);
         }
         let is_throttled =
-            || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.is_choked();
+            || !self.scheduler.window.may_trickle_costly(class, self.now_ms) && self.is_choked();
         let is_held = match class {
             Class::Read | Class::Scan => {
                 let is_cold = || connection.page_load.is_some_and(|it| self.node.has_page_load(it));
@@ -339,7 +339,7 @@ impl Core {
         if class != Class::Write {
             // The estimate of a new flow is far too high for a write of a few keys.
             let work = if is_cheap { 0 } else { caller.cost.into() };
-            self.scheduler.window.add_costly(message.len() as u64, work, self.now_ms);
+            self.scheduler.window.add_costly(class, message.len() as u64, work, self.now_ms);
         }
         let before = self.scheduler.token_cost;
         self.serve(connections, caller, message, decoded);

@@ -1,5 +1,6 @@
 //! Keeps the queue of proposals short in time, because no write can pass another one in the log.
 
+use super::Class;
 use crate::node::{Applied, DelayLimit};
 use crate::rpc::limits::WRITE_WINDOW_COST;
 
@@ -26,8 +27,8 @@ pub struct WriteWindow {
     last_ms: u64,
     /// Each proposal uses up one millisecond. This is the last used one.
     trickle_ms: u64,
-    /// The last millisecond that the last large or costly write has used up.
-    costly_trickle_ms: u64,
+    /// The last millisecond that the last costly write has used up, and the same for the last large write.
+    costly_trickle_ms: [u64; 2],
 }
 
 impl Default for WriteWindow {
@@ -61,15 +62,16 @@ impl WriteWindow {
         self.trickle_ms < now_ms
     }
 
-    /// Like [`WriteWindow::may_trickle`], for a large or costly write. These have a rate of their own, so that they delay no
-    /// cheap one.
-    pub fn may_trickle_costly(&self, now_ms: u64) -> bool {
-        self.costly_trickle_ms < now_ms
+    /// Like [`WriteWindow::may_trickle`], for a large or costly write. Each class has a rate of its own, so that it
+    /// delays no other.
+    pub fn may_trickle_costly(&self, class: Class, now_ms: u64) -> bool {
+        self.costly_trickle_ms[usize::from(class == Class::LargeWrite)] < now_ms
     }
 
-    pub fn add_costly(&mut self, bytes: u64, work: u64, now_ms: u64) {
+    pub fn add_costly(&mut self, class: Class, bytes: u64, work: u64, now_ms: u64) {
         let cost = bytes.max(work.min(TRICKLE_WORK_MAX)).min(WRITE_WINDOW_COST);
-        self.costly_trickle_ms = now_ms + cost / COSTLY_TRICKLE_PER_MS;
+        self.costly_trickle_ms[usize::from(class == Class::LargeWrite)] =
+            now_ms + cost / COSTLY_TRICKLE_PER_MS;
     }
 
     #[inline]

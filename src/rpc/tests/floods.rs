@@ -373,12 +373,14 @@ fn modest_large_and_costly_writes_go_on_while_a_checkpoint_is_behind() {
 }
 
 #[test]
-fn long_transaction_hardly_delays_a_large_write_while_a_checkpoint_is_behind() {
+fn long_transaction_hardly_delays_large_and_costly_writes_while_a_checkpoint_is_behind() {
     let mut flood = with_stalled_checkpoint(Node::is_choked);
     let range = Compare { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
     let success = vec![op(Request::RequestPut(put("own", Vec::new())))];
     flood.time(0, TXN, &TxnRequest { compare: vec![range; 127], success, ..Default::default() });
-    assert!(flood.time(1, PUT, &put("a", vec![1; 9_000])) <= 70);
+    assert!(flood.time(1, PUT, &put("a", vec![1; 9_000])) <= 20);
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    assert!(flood.time(1, DELETE, &delete) <= 70);
     assert!(flood.fixture.server.node().is_choked());
 }
 
