@@ -78,8 +78,6 @@ pub const RENEWALS_ROUND_COST: u64 = 8 * TURN_COST;
 /// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is
 /// written, one is applied, and one is collected.
 pub const WRITE_WINDOW_COST: u64 = 9_000_000;
-/// The longest time that a grant holds back the next one while it waits for its read index.
-pub const GRANT_READ_MS: u64 = 100;
 /// The input of calls whose token this member does not know yet. Beyond it, a large call does not wait for its login.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
 /// The assumed cost of a write that may be expensive, for each of its unbounded parts, until one of its flow has been applied.

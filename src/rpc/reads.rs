@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::error::{self, RpcError};
 use super::services::auth::Login;
 use super::services::maintenance::Downgrade;
+use super::transport::backpressure::share::Share;
 use super::transport::connection::{Caller, ConnId, Connections};
 use super::unary::UnaryResult;
 use super::{Core, http, limits};
@@ -28,7 +29,7 @@ pub enum Read {
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
     /// The encoded request of a RoleGrantPermission call.
-    Grant(Caller, Bytes),
+    Grant(Caller, Bytes, Share),
     LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
     /// An HTTP health check that needs a linearizable read. The `u64` is its deadline in milliseconds.
@@ -45,7 +46,7 @@ impl Read {
             | Read::LeaseTimeToLive(caller, _)
             | Read::LeaseKeys(caller, ..)
             | Read::Alarms(caller, _)
-            | Read::Grant(caller, _)
+            | Read::Grant(caller, ..)
             | Read::Downgrade(caller, _)
             | Read::LockOrElection(caller)
             | Read::RangeStream(caller)
@@ -215,9 +216,10 @@ impl Core {
             }
             Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
             Read::Login(caller, login) => return self.check_password(connections, caller, login),
-            Read::Grant(caller, message) if caller.waits(connections) => {
+            Read::Grant(caller, message, cost) if caller.waits(connections) => {
                 let credentials = &self.credentials(connections, caller);
-                let UnaryResult::Now(result) = self.propose_grant(credentials, caller, message)
+                let UnaryResult::Now(result) =
+                    self.propose_grant(credentials, caller, message, cost)
                 else {
                     return;
                 };

@@ -23,6 +23,7 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::scheduler::fair_queue::{CREDIT, FairQueue, Tier, User};
 use crate::rpc::traffic::client::hash_of_user;
+use crate::rpc::transport::backpressure::share::Share;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
@@ -224,8 +225,9 @@ impl Core {
             return error::REQUEST_TOO_LARGE.into();
         }
         if kind == Kind::RoleGrantPermission {
-            self.scheduler.next_grant_ms = self.now_ms + limits::GRANT_READ_MS;
-            return self.read_later(Read::Grant(caller, Bytes::copy_from_slice(&message)));
+            let mut cost = self.scheduler.grants.share();
+            cost.set(caller.cost as usize);
+            return self.read_later(Read::Grant(caller, Bytes::copy_from_slice(&message), cost));
         }
         self.propose_auth(credentials, caller, kind, &message)
     }
@@ -236,8 +238,8 @@ impl Core {
         credentials: &Credentials,
         caller: Caller,
         message: Bytes,
+        cost: Share,
     ) -> UnaryResult {
-        (self.scheduler.next_grant_ms, self.needs_turn) = (0, true);
         let grant = attempt!(decode(message.clone()));
         if !self.node.grants_exactly() && self.node.applier.auth.keeps_other_type(&grant) {
             let role_name = grant.name.clone();
@@ -248,7 +250,7 @@ impl Core {
                 if caller.deadline_ms <= self.now_ms + spare_ms {
                     return error::GRANT_NOT_EXACT.into();
                 }
-                self.reads.repeat_later(Read::Grant(caller, message));
+                self.reads.repeat_later(Read::Grant(caller, message, cost));
                 return UnaryResult::Later;
             }
             tracing::warn!(

@@ -15,6 +15,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use crate::rpc::access::TokenKind;
+use crate::rpc::limits;
 
 const DENIED: &str = "etcdserver: permission denied";
 
@@ -272,6 +273,24 @@ fn lowering_grant_waits_idly_and_fails_if_a_member_keeps_compression_off() {
     assert_eq!(node.applier.level, crate::version::UNCOMPRESSED);
     // It tries again every 100 ms, for 3.5 s.
     assert!(node.next_read() - first_read <= 40, "{}", node.next_read() - first_read);
+}
+
+#[test]
+fn concurrent_grants_share_their_read_index_and_fill_at_most_one_write_window() {
+    let mut trio = Trio::new(true);
+    let at = trio.follower;
+    // Another connection, so that the cost of a grant is unknown.
+    trio.ok(trio.leader, "Auth/RoleAdd", "", &pb::AuthRoleAddRequest { name: "u".to_owned() });
+    let streams = Vec::from_iter((0..200).map(|number| {
+        let stream = trio.open(at, "Auth/RoleGrantPermission", "");
+        trio.send(at, stream, &grant(Type::Read, &format!("k{number}"), ""), true);
+        stream
+    }));
+    let cost = trio.members[at].server.core.scheduler.grants.bytes() as u64;
+    assert!((1..=limits::WRITE_WINDOW_COST + limits::QUANTUM_COST).contains(&cost), "{cost}");
+    trio.pass(1_000);
+    assert!(streams.iter().all(|it| trio.clients[at].status(*it) == (Some("0"), "")));
+    assert_eq!(trio.members[at].server.core.scheduler.grants.bytes(), 0);
 }
 
 #[test]
