@@ -29,12 +29,12 @@ pub(crate) enum RemoteUser {
     Certificate {
         name: String,
     },
-    /// A simple token is valid as long as the user's stored password has this checksum.
-    SimpleToken {
+    /// A token that is valid at the sender. It counts as long as the user's stored password has this checksum.
+    Token {
         name: String,
         password_checksum: u32,
     },
-    /// A JWT has the auth revision of its login.
+    /// A JWT of another auth revision than the sender's.
     Jwt {
         name: String,
         revision: u64,
@@ -46,7 +46,7 @@ impl RemoteUser {
         match self {
             RemoteUser::Anonymous => "",
             RemoteUser::Certificate { name }
-            | RemoteUser::SimpleToken { name, .. }
+            | RemoteUser::Token { name, .. }
             | RemoteUser::Jwt { name, .. } => name,
         }
     }

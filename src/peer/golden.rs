@@ -140,7 +140,7 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         ("checksum-is", PeerMessage::ChecksumIs { checksum, history: bound }),
         ("renew-anonymous", renew(RemoteUser::Anonymous)),
         ("renew-certificate", renew(RemoteUser::Certificate { name: name() })),
-        ("renew-token", renew(RemoteUser::SimpleToken { name: name(), password_checksum: 9 })),
+        ("renew-token", renew(RemoteUser::Token { name: name(), password_checksum: 9 })),
         ("renew-jwt", renew(RemoteUser::Jwt { name: name(), revision: 9 })),
         ("denied", ExtraMessage::Denied { context, error: "no".to_owned() }.wrap()),
         ("watched", ExtraMessage::Watched { prefixes: vec![1, 2] }.wrap()),

@@ -331,11 +331,14 @@ impl Core {
         Ok(match (&credentials.token, &self.options.auth.tokens) {
             _ if name.len() > auth::NAME_BYTES_MAX => return Err(error::PERMISSION_DENIED),
             (None, _) => RemoteUser::Certificate { name },
-            (Some(_), TokenKind::Jwt(_)) => RemoteUser::Jwt { name, revision },
+            // A JWT that is current here must outlast later changes, because a new login would wait for this member.
+            (Some(_), TokenKind::Jwt(_)) if revision != self.node.applier.auth.revision() => {
+                RemoteUser::Jwt { name, revision }
+            }
             (Some(_), _) => {
                 let checksum = self.node.applier.auth.password_checksum(&name);
                 let password_checksum = checksum.ok_or(error::INVALID_AUTH_TOKEN)?;
-                RemoteUser::SimpleToken { name, password_checksum }
+                RemoteUser::Token { name, password_checksum }
             }
         })
     }
@@ -346,12 +349,12 @@ impl Core {
         let revision = match user {
             _ if !auth.is_enabled() => return Ok(None),
             RemoteUser::Anonymous => return Ok(None),
-            RemoteUser::SimpleToken { name, password_checksum }
+            RemoteUser::Token { name, password_checksum }
                 if auth.password_checksum(name) != Some(*password_checksum) =>
             {
                 return Err(error::INVALID_AUTH_TOKEN);
             }
-            RemoteUser::SimpleToken { .. } | RemoteUser::Certificate { .. } => auth.revision(),
+            RemoteUser::Token { .. } | RemoteUser::Certificate { .. } => auth.revision(),
             RemoteUser::Jwt { revision, .. } => *revision,
         };
         Ok(Some(Identity { user: user.name().to_owned(), revision }))

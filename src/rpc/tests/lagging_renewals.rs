@@ -152,7 +152,7 @@ fn lagging_follower_renews_only_with_the_permissions_that_the_leader_knows() {
 }
 
 #[test]
-fn leader_refuses_a_jwt_that_only_it_knows_to_be_old() {
+fn jwt_renews_at_a_lagging_follower_until_its_user_is_replaced() {
     let mut world = World::without_auth(true);
     let jwt = Arc::new(Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap());
     for member in &mut world.trio.members {
@@ -162,7 +162,15 @@ fn leader_refuses_a_jwt_that_only_it_knows_to_be_old() {
     world.attach("p2");
     assert_eq!(world.renew(), (100, String::new()));
     world.grant("r", "s");
+    assert_eq!(world.renew(), (100, String::new()));
+    let known = world.user.clone();
+    world.user = world.log_in("u");
+    assert_eq!(world.renew(), (100, String::new()));
+    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: "u".to_owned() });
+    world.add_user("u");
     assert_eq!(world.renew(), (0, "etcdserver: revision of auth store is old".to_owned()));
+    world.user = known;
+    assert_eq!(world.renew(), (0, INVALID_TOKEN.to_owned()));
 }
 
 #[test]
