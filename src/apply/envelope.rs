@@ -247,6 +247,11 @@ pub fn granted_lease(entry: &[u8]) -> Option<i64> {
     LeaseGrantRequest::decode(request_of(entry, Kind::LeaseGrant)?).ok().map(|request| request.id)
 }
 
+/// Whether an entry is a revocation that a client has asked for. An expiry by an etcd leader looks the same.
+pub(crate) fn is_client_revocation(entry: &[u8]) -> bool {
+    request_of(entry, Kind::LeaseRevoke).is_some() && Cause::of(entry).is_none()
+}
+
 /// The IDs of the leases that an entry revokes, or whose remaining TTL it records.
 pub(crate) fn changed_leases(entry: &[u8]) -> impl Iterator<Item = i64> {
     let revoke =

@@ -15,6 +15,10 @@ pub(crate) enum ExtraMessage {
     Renew { context: u64, lease: i64, user: RemoteUser },
     /// Response to a `Renew` that is not permitted. `error` is the text for the client.
     Denied { context: u64, error: String },
+    /// Asks for the receiver's applied index.
+    Poll { context: u64 },
+    /// Response to `Poll`.
+    Applied { context: u64, index: u64 },
     /// Streams of the sender have requested progress, and watch the prefixes with these checksums.
     Watched { prefixes: Vec<u32> },
     /// A client of the sender has read a prefix that the receiver has named in `Watched`.

@@ -143,6 +143,8 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         ("renew-token", renew(RemoteUser::Token { name: name(), password_checksum: 9 })),
         ("renew-jwt", renew(RemoteUser::Jwt { name: name(), revision: 9 })),
         ("denied", ExtraMessage::Denied { context, error: "no".to_owned() }.wrap()),
+        ("poll", ExtraMessage::Poll { context }.wrap()),
+        ("applied", ExtraMessage::Applied { context, index: 9 }.wrap()),
         ("watched", ExtraMessage::Watched { prefixes: vec![1, 2] }.wrap()),
         ("read", ExtraMessage::Read { prefix: 1, revision: 9 }.wrap()),
     ];

@@ -514,6 +514,10 @@ impl Server {
             Some(ExtraMessage::Denied { context, error }) => {
                 core.deny_renewal(&mut self.connections, context, &error);
             }
+            Some(ExtraMessage::Poll { context }) => core.node.handle_poll(from, context),
+            Some(ExtraMessage::Applied { context, index }) => {
+                core.node.handle_applied(from, context, index);
+            }
             Some(ExtraMessage::Watched { prefixes }) => {
                 core.watch.early.subscribe_member(from, &prefixes, now_ms);
             }

@@ -72,7 +72,7 @@ impl Node {
         })
     }
 
-    fn is_changing_members(&self) -> bool {
+    pub(in crate::node) fn is_changing_members(&self) -> bool {
         self.raft.unapplied().any(|entry| entry.kind == EntryKind::ConfChange)
     }
 

@@ -29,7 +29,7 @@ use crate::node::limits::{
 use crate::node::message::PeerMessage;
 use crate::node::{ExtraMessage, Node, Output, RemoteUser};
 use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
-use crate::raft::{NodeId, Term};
+use crate::raft::{Entry, NodeId, Term};
 use crate::version;
 
 /// The kind of a lease request.
@@ -100,8 +100,7 @@ pub(in crate::node) struct LeaseRequests {
     /// The last term in which this member, as a new leader, restored the leases' remaining TTLs from lease checkpoints
     /// (TTLs that earlier leaders saved in the log).
     resumed_term: Term,
-    /// The last read that [`Node::renew_before_backlog`] has seen, and the time of its next search.
-    examined_read: u64,
+    /// The time of the next search by [`Node::renew_before_backlog`].
     next_examination_ms: u64,
     next_scan_ms: u64,
     responses: Vec<(u64, LeaseResponse)>,
@@ -336,37 +335,58 @@ impl Node {
     /// Serves confirmed renewals although their read index is not applied, unless an entry before it may change their lease.
     /// Otherwise one long entry, or many short ones, would let the leases of other clients expire.
     pub(super) fn renew_before_backlog(&mut self) {
-        if self.now_ms < self.requests.leases.next_examination_ms {
+        if self.now_ms < self.requests.leases.next_examination_ms || !self.raft.is_leader() {
             return;
         }
-        let (confirming, reads) = (&mut self.requests.leases.confirming, &self.requests.reads);
-        // The renewals of the reads that were examined are served, or must wait.
-        let first = self.requests.leases.examined_read + 1;
-        let new =
-            BTreeSet::from_iter(reads.iter().rev().map(|it| it.0).take_while(|id| *id >= first));
-        let Some(last) = new.last() else { return };
-        self.requests.leases.examined_read = *last;
-        let mut confirmed = confirming.iter_mut().filter(|(id, _)| new.contains(id)).peekable();
-        if confirmed.peek().is_none() || !self.raft.is_leader() {
+        let reads = &self.requests.reads;
+        let waiting = self.requests.leases.confirming.iter().filter(|it| !it.1.is_empty());
+        let is_confirmed = |id: &u64| reads.binary_search_by_key(id, |it| it.0).is_ok();
+        let confirmed = Vec::from_iter(waiting.map(|it| it.0).filter(is_confirmed));
+        if confirmed.is_empty() {
             return;
         }
         self.requests.leases.next_examination_ms = self.now_ms + EARLY_RENEWALS_MS;
-        let entries = || self.raft.unapplied().map(|it| &it.data);
-        let mut changed =
-            BTreeSet::from_iter(entries().flat_map(|it| envelope::changed_leases(it)));
-        let confirmed = Vec::from_iter(confirmed.map(|(_, requests)| requests));
-        let is_changed = |it: &LeaseRequest| changed.contains(&it.lease.0);
-        // Only a longer search can tell that a revocation will be denied.
-        if self.applier.auth.is_enabled() && confirmed.iter().any(|it| it.iter().any(is_changed)) {
-            changed = WaitingChanges::changed_leases(entries(), &self.applier);
+        let changed = self.raft.unapplied().flat_map(|it| envelope::changed_leases(&it.data));
+        if !self.renew_unless_changed(&confirmed, &changed.collect()) {
+            return;
         }
-        let is_safe = |it: &mut LeaseRequest| {
-            it.kind == RequestKind::Renew
-                && self.applier.lessor.contains(it.lease)
-                && !changed.contains(&it.lease.0)
+        // A client's revocation that no member has applied may follow the renewal. An expiry may not.
+        let known =
+            Vec::from_iter(confirmed.iter().copied().filter(|it| self.has_applied_all_known(*it)));
+        let is_binding =
+            |it: &&Entry| it.term != self.raft.term() || !envelope::is_client_revocation(&it.data);
+        let binding = self.raft.unapplied().filter(is_binding);
+        self.renew_unless_changed(
+            &known,
+            &binding.flat_map(|it| envelope::changed_leases(&it.data)).collect(),
+        );
+        // Only a longer search can tell that a revocation will be denied.
+        if self.applier.auth.is_enabled() && known.len() < confirmed.len() {
+            let entries = self.raft.unapplied().map(|it| &it.data);
+            self.renew_unless_changed(
+                &confirmed,
+                &WaitingChanges::changed_leases(entries, &self.applier),
+            );
+        }
+    }
+
+    /// Serves the renewals that wait for the sorted `reads`. Returns whether some remain because their lease is in `changed`.
+    fn renew_unless_changed(&mut self, reads: &[u64], changed: &BTreeSet<i64>) -> bool {
+        let mut is_blocked = false;
+        let mut is_safe = |it: &mut LeaseRequest| {
+            let is_due = it.kind == RequestKind::Renew && self.applier.lessor.contains(it.lease);
+            let is_changed = is_due && changed.contains(&it.lease.0);
+            is_blocked |= is_changed;
+            is_due && !is_changed
         };
-        let safe = Vec::from_iter(confirmed.into_iter().flat_map(|it| it.extract_if(.., is_safe)));
+        let mut safe = Vec::new();
+        for (read, requests) in &mut self.requests.leases.confirming {
+            if reads.binary_search(read).is_ok() {
+                safe.extend(requests.extract_if(.., &mut is_safe));
+            }
+        }
         safe.into_iter().for_each(|request| self.serve_lease_request(request));
+        is_blocked
     }
 
     fn serve_lease_request(&mut self, request: LeaseRequest) {

@@ -1,6 +1,7 @@
 //! The requests of this member's clients, from their proposal or read index to their outcome.
 
 pub(super) mod admission;
+mod applied_poll;
 pub(super) mod apply_loop;
 pub(super) mod audit;
 mod backlog;
@@ -20,6 +21,7 @@ use super::limits::APPLY_SLICES;
 use super::{Refusal, Stopwatch};
 use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
+use applied_poll::AppliedPolls;
 use backlog::Backlog;
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
@@ -38,6 +40,7 @@ pub(super) struct Requests {
     pub reads: VecDeque<(u64, LogIndex)>,
     pub lost_reads: Vec<u64>,
     last_read: u64,
+    polls: AppliedPolls,
     pub proposals: Proposals,
     /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
     pub outcome_costs: Vec<u64>,
@@ -70,6 +73,7 @@ impl Requests {
             reads: VecDeque::new(),
             lost_reads: Vec::new(),
             last_read: 0,
+            polls: AppliedPolls::default(),
             proposals: Proposals::default(),
             outcome_costs: Vec::new(),
             entry_cost: 0,

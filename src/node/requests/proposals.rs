@@ -663,6 +663,7 @@ impl Node {
         output: &mut Output,
     ) {
         if self.is_own(outcome.id) {
+            self.requests.polls.has_applied_own = true;
             self.requests.proposals.large.note_applied(outcome.id, self.raft.term(), self.now_ms);
             self.requests.proposals.close(outcome.id);
             self.requests.outcome_costs.push(cost);

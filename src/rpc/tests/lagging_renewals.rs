@@ -1,10 +1,13 @@
-//! Lease renewals with authentication, at a follower that lacks entries.
+//! Lease renewals with authentication, at members that have not applied all entries.
 
 use std::sync::Arc;
 
 use prost::Message;
 
 use super::trio::Trio;
+use crate::apply::Slices;
+use crate::apply::envelope::Kind;
+use crate::auth::Identity;
 use crate::auth::jwt::Jwt;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
@@ -185,5 +188,36 @@ fn follower_that_has_missed_auth_enable_renews_only_for_a_permitted_certificate(
         trio.lags = true;
         world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
         assert_eq!(world.renew(), (if error.is_empty() { 100 } else { 0 }, error.to_owned()));
+    }
+}
+
+#[test]
+fn renewal_passes_any_entry_unless_a_member_has_applied_it() {
+    let revoke = pb::LeaseRevokeRequest { id: LEASE }.encode_to_vec();
+    let delete = pb::AuthUserDeleteRequest { name: "u".to_owned() }.encode_to_vec();
+    let entries =
+        [(Kind::LeaseRevoke as u32, revoke), (crate::auth::Kind::UserDelete as u32, delete)];
+    for (entry, has_fast_member) in entries.iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut world = World::new(true);
+        world.trio.lags = false;
+        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+        world.ok("KV/Put", &put);
+        let (leader, follower) = (world.trio.leader, world.trio.follower);
+        for at in (0..3).filter(|at| !has_fast_member || [leader, follower].contains(at)) {
+            let slices = Slices { compared_keys: 1, weight_min: 1, cost: 1 };
+            world.trio.members[at].server.node_mut().set_slices(slices);
+        }
+        let (key, range_end) = ("k".into(), "l".into());
+        let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }; 200];
+        let long =
+            (Kind::Txn as u32, pb::TxnRequest { compare, ..Default::default() }.encode_to_vec());
+        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+        for (field, request) in [&long, entry] {
+            let node = world.trio.members[leader].server.node_mut();
+            node.propose_for(Some(&root), *field, request).unwrap();
+        }
+        world.trio.pass(100);
+        assert_eq!(world.renew(), (if has_fast_member { 0 } else { 100 }, String::new()));
+        assert_eq!(world.trio.members[leader].server.node().unapplied(), 2);
     }
 }

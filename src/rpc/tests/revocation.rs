@@ -336,13 +336,17 @@ fn delete_user(user: &'static str, name: &str) -> Entry {
 }
 
 /// Renews lease 7 of `u`, which has the key `w`, behind a long entry and `entries`. The user `v` may write `[v, w)`.
-/// Returns whether the renewal has passed them, and its TTL or its error.
+/// A learner responds to no poll. Returns whether the renewal has passed them, and its TTL or its error.
 fn renew_behind(entries: Vec<Entry>) -> (bool, Result<i64, String>) {
     let propose = |world: &mut World, (user, field, request): Entry| {
         let who = Identity { user: user.to_owned(), revision: u64::MAX };
         world.fixture.server.node_mut().propose_for(Some(&who), field, &request).unwrap();
     };
     let mut world = World::new();
+    let add = pb::MemberAddRequest { peer_urls: vec!["http://m:1".to_owned()], is_learner: true };
+    let added = world.ok("Cluster/MemberAdd", &add);
+    let learner = world.root.answers[&added].message::<pb::MemberAddResponse>().member.unwrap().id;
+    world.fixture.hear(learner, crate::node::PeerMessage::Supports { level: 1 });
     world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
     propose(&mut world, puts("root", 0, (0..200).map(|at| format!("k{at}"))));
     propose(&mut world, puts("u", 7, ["w".to_owned()]));

@@ -1,8 +1,8 @@
 //! With authentication, a renewal is authorized with a state that is at least as new as its request.
 //!
-//! The requests that a stream has buffered wait for one read index. They need not wait until it is applied, if the entries
-//! before it cannot take their permission away. Otherwise a long entry would let leases expire. A follower that
-//! cannot decide in time leaves the decision to the leader ([`super::delegation`]).
+//! The requests that a stream has buffered wait for one read index. They need not wait until it is applied, if no member
+//! has applied more than this one, or if the entries before it cannot take their permission away. Otherwise a long entry
+//! would let leases expire. A follower that cannot decide in time leaves the decision to the leader ([`super::delegation`]).
 
 use crate::apply::waiting_changes::{SEARCHED_OPERATIONS, WaitingChanges};
 use crate::auth::Identity;
@@ -102,7 +102,11 @@ impl Core {
         if self.now_ms >= batch.since_ms + self.options.request_timeout_ms {
             return Err(self.node.raft().leader().map_or(error::NO_LEADER, |_| error::TIMEOUT));
         }
-        if self.now_ms >= self.lease.freshness.next_search_ms.max(batch.since_ms + SEARCH_MS) {
+        let has_waited = self.now_ms >= batch.since_ms + SEARCH_MS;
+        if has_waited && self.node.has_applied_all_known(batch.read) {
+            return Ok(State::New);
+        }
+        if has_waited && self.now_ms >= self.lease.freshness.next_search_ms {
             self.search_waiting_entries();
         }
         let is_searched =
