@@ -41,6 +41,15 @@ impl Reader<'_> {
         Ok(result.unwrap_or(false))
     }
 
+    /// Like [`Reader::all_hold`], but returns `None` if that takes more than `steps`.
+    pub(crate) fn all_hold_within(
+        &self,
+        compares: &[Compare],
+        steps: &mut u64,
+    ) -> Result<Option<bool>, MvccError> {
+        self.hold_from(compares, &mut CompareProgress::default(), steps)
+    }
+
     /// Evaluates whether all `compares` hold, resuming from `progress`. `steps` is a budget of keys to check. Returns
     /// `None` if it runs out before the result is known.
     pub(super) fn hold_from(

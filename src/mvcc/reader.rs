@@ -161,6 +161,12 @@ impl<'a> Reader<'a> {
         Ok(version_under(&cursor, found, key)?.filter(|version| !version.meta.tombstone))
     }
 
+    /// The length of the current value of `key`, or 0.
+    pub(crate) fn value_len(&self, key: &[u8]) -> Result<u64, MvccError> {
+        let version = self.visible(&mut KeyBuf::of(key), self.revisions.current)?;
+        Ok(version.map_or(0, |it| it.meta.value_len))
+    }
+
     /// Scans the keys that exist in `interval` at `revision`, which must be readable.
     pub(super) fn scan(&self, interval: Interval<'_>, revision: i64) -> Scan<'a> {
         Scan::new(self.view, interval, self.newest_at(revision))

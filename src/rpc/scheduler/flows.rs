@@ -12,8 +12,8 @@ use crate::h2::StreamId;
 use crate::rpc::limits;
 use crate::rpc::transport::backpressure::share::{Share, Total};
 
-/// An entry of this cost keeps other costly ones out until it is committed. A higher estimate would change nothing, but
-/// would delay the next cheap writes.
+/// An entry of this cost keeps other costly ones out until it is committed. An assumed cost is never higher, because it
+/// would delay the flow's later writes, which may be cheap.
 pub const APPLIED_COST_MAX: u64 = 4 * limits::WRITE_WINDOW_COST;
 
 #[derive(Default)]

@@ -334,8 +334,10 @@ impl Core {
             let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
             caller.cost = caller.cost.max(least);
         }
-        if decoded.as_ref().is_some_and(|it| it.unbounded_parts > 0 && it.request.is_ok()) {
-            let least = self.least_cost(caller.method, &message).min(flows::APPLIED_COST_MAX);
+        if let Some(decoded) =
+            decoded.as_ref().filter(|it| it.unbounded_parts > 0 && it.request.is_ok())
+        {
+            let least = self.least_cost(caller.method, &message, decoded.unbounded_parts);
             caller.cost = caller.cost.max(least as u32);
         }
         if class != Class::Write {
@@ -348,7 +350,8 @@ impl Core {
         // The estimate of the write is for applying it, which a refused one never is.
         let excess = lap.map_or(0, |it| it.excess(limits::CALL_COST));
         self.scheduler.write_excess += excess;
-        u64::from(caller.cost) + self.scheduler.token_cost - before + excess
+        let estimate = u64::from(caller.cost).min(flows::APPLIED_COST_MAX);
+        estimate + self.scheduler.token_cost - before + excess
     }
 
     /// Runs `work`, charges it to this turn, and returns its cost.

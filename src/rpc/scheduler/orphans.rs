@@ -4,10 +4,11 @@
 
 use rustc_hash::FxHashMap;
 
+use super::write_window::COST_PER_MS;
 use crate::rpc::Core;
 use crate::rpc::transport::connection::{Caller, Connections};
 
-/// An orphan of this age counts as lost as soon as no committed entry waits.
+/// An orphan counts as lost if no committed entry waits, and its age exceeds its cost by this time.
 const LOST_MS: u64 = 100;
 
 /// The caller and the time of each proposal, by its ID.
@@ -30,9 +31,13 @@ impl Core {
 
     pub(crate) fn expire_orphans(&mut self) {
         let is_applying = self.node.unapplied() > 0;
-        let age_max_ms = if is_applying { self.options.request_timeout_ms } else { LOST_MS };
-        let is_lost =
-            |_: &u64, (_, since_ms): &mut (Caller, u64)| *since_ms + age_max_ms <= self.now_ms;
+        let is_lost = |_: &u64, (caller, since_ms): &mut (Caller, u64)| {
+            let age_max_ms = match is_applying {
+                true => self.options.request_timeout_ms,
+                false => LOST_MS + u64::from(caller.cost) / COST_PER_MS,
+            };
+            *since_ms + age_max_ms <= self.now_ms
+        };
         for (_, (caller, _)) in self.scheduler.orphans.extract_if(is_lost) {
             self.scheduler.window.remove(caller.cost);
         }

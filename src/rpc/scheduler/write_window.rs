@@ -5,7 +5,7 @@ use crate::node::{Applied, DelayLimit};
 use crate::rpc::limits::WRITE_WINDOW_COST;
 
 /// The cost that one core handles in a millisecond.
-const COST_PER_MS: u64 = 1_000_000;
+pub const COST_PER_MS: u64 = 1_000_000;
 /// A trickle of writes may make up for this much time without any, because a turn under overload takes milliseconds.
 const TRICKLE_BURST_MS: u64 = 16;
 /// The cost of large and costly writes that may trickle in a millisecond. That is about one pod in two milliseconds.

@@ -1,10 +1,10 @@
 //! Writes that take long to apply must enter the log one by one, because no other write can pass them.
 
-use super::flood::{Flood, TXN, op, put};
+use super::flood::{Flood, PUT, TXN, op, put};
 use crate::apply::Slices;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, TxnRequest};
+use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, TxnRequest};
 
 /// A transaction that compares the version of all keys from `key` to `key0` this many `times`.
 fn comparing(key: &'static str, times: usize) -> TxnRequest {
@@ -49,4 +49,47 @@ fn earlier_cheap_transaction_does_not_let_many_long_ones_into_the_log() {
         assert_eq!(flood.fixture.server.core.proposals.len(), proposed);
         flood.finish();
     }
+}
+
+#[test]
+fn compare_that_fails_at_its_first_key_and_its_other_branch_count_as_cheap() {
+    let mut flood = Flood::new(1);
+    flood.fill(5_000, 0);
+    let mut txn = comparing("key/", 40);
+    txn.compare[0].result = CompareResult::Equal as i32;
+    let delete =
+        DeleteRangeRequest { key: "key/".into(), range_end: "key0".into(), prev_kv: false };
+    txn.failure =
+        std::mem::replace(&mut txn.success, vec![op(Request::RequestDeleteRange(delete))]);
+    flood.time(0, TXN, &txn);
+    (0..50).for_each(|_| flood.call(0, TXN, &txn));
+    assert_eq!(flood.fixture.server.core.proposals.len(), 50);
+    flood.finish();
+}
+
+#[test]
+fn puts_that_keep_a_large_value_count_with_its_size() {
+    let mut flood = Flood::new(1);
+    let keeping = |key: &'static str| PutRequest {
+        key: key.into(),
+        ignore_value: true,
+        ..Default::default()
+    };
+    flood.time(0, PUT, &put("small", vec![1]));
+    flood.time(0, PUT, &put("large", vec![1; 900_000]));
+    flood.time(0, PUT, &keeping("small"));
+    (0..50).for_each(|_| flood.call(0, PUT, &keeping("large")));
+    assert_eq!(flood.fixture.server.core.proposals.len(), 5);
+    flood.finish();
+}
+
+#[test]
+fn pause_of_the_log_lets_in_no_more_work_than_it_lasts() {
+    let mut flood = Flood::new(1);
+    flood.fill(20_000, 0);
+    // Each takes an estimated 152 ms.
+    (0..30).for_each(|_| flood.call(0, TXN, &comparing("key/", 127)));
+    (0..800).for_each(|_| flood.fixture.turn());
+    let proposed = flood.fixture.server.core.proposals.len();
+    assert!((1..=1 + 800 / 140).contains(&proposed), "{proposed}");
 }

@@ -64,7 +64,7 @@ impl DecodedRequest {
                 return DecodedRequest::of_txn(message, txn_ops_max, limit);
             }
         };
-        let unbounded_parts = u16::from(method == Method::DeleteRange && !is_cheap);
+        let unbounded_parts = u16::from(method != Method::Range && !is_cheap);
         DecodedRequest { cost, is_cheap, parts: 0, unbounded_parts, request }
     }
 
