@@ -22,7 +22,7 @@ pub enum PeerMessage {
     },
     /// Response to `Propose`: the forwarded proposal `id` was refused, and is not appended to the log. The refusal is
     /// final for the try numbered `attempt`, but the follower may try again. With `id` and `attempt` 0, it only says that the
-    /// sender throttles writes.
+    /// leader throttles writes.
     Refused {
         id: u64,
         attempt: u64,

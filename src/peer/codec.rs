@@ -21,7 +21,7 @@
 //!   17  Propose       id u64 | attempt u64 | term u64 | kind u8 | entry: the rest
 //!   18  Refused       id u64 | attempt u64 | refusal u8: 0 NotLeader, 1 TooManyRequests, 2 Later, 3 Invalid,
 //!                       4 Unhealthy, 5 NotEnoughStarted, 6 LearnerNotReady
-//!                       id 0 with attempt 0: the sender throttles writes; earlier releases ignore it
+//!                       id 0 with attempt 0: the leader throttles writes; earlier releases ignore it
 //!   19  LeaseRenew    context u64 | lease i64
 //!   20  LeaseRenewed  context u64 | lease i64 | ttl in seconds i64
 //!   21  LeaseTimeToLive    context u64 | lease i64

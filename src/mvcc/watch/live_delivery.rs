@@ -46,8 +46,8 @@ pub(super) struct LiveDelivery {
     /// Number of consecutive calls of `notify` that left new revisions undelivered. Each one raises the next call's
     /// work limit, so that delivery outpaces the writes.
     boost: usize,
-    /// Whether the last reading of changes has reached its limit because they match many watchers.
-    is_crowded: bool,
+    /// Number of consecutive calls of `notify` that have reached their limit while reading changes.
+    limited_calls: usize,
     /// The number of watchers that the changes of the current revision have matched, each change counted separately.
     matches: usize,
 }
@@ -111,11 +111,6 @@ impl LiveDelivery {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Whether live delivery is slow because the changes match many watchers.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.live.is_crowded
-    }
-
     /// Sends the events of new revisions to the synced watchers. Each call does bounded work, and leaves the rest for
     /// the next call. [`WatchHub::catch_up`] reports whether any is left.
     pub fn notify(&mut self, reader: Reader<'_>, sink: &mut dyn Sink<S>) -> Result<(), MvccError> {
@@ -153,8 +148,6 @@ impl<S: Copy> WatchHub<S> {
         let from = live.at.take().unwrap_or(Revision::new(self.notified + 1, 0));
         let mut changes = reader.changes(from);
         let mut found = Vec::new();
-        let (mut read, mut matched) = (0, 0);
-        live.is_crowded = false;
         while let Some(change) = changes.next()? {
             let main = change.revision.main;
             let is_next = main > last;
@@ -169,7 +162,7 @@ impl<S: Copy> WatchHub<S> {
                 return Ok(());
             }
             if left == 0 {
-                live.is_crowded = matched > limits.crowd * read;
+                live.limited_calls += 1;
                 live.boost += usize::from(is_next);
                 // The budget ran out within a revision. Keep its events, and resume reading at this change.
                 if !is_next {
@@ -205,16 +198,20 @@ impl<S: Copy> WatchHub<S> {
                 }
             }
             left = left.saturating_sub(work(watchers, looked_at));
-            (read, matched) = (read + 1, matched + looked_at);
             live.matches = looked_at + if is_next { 0 } else { live.matches };
             if live.matches >= limits.pairs && looked_at > limits.crowd {
                 self.shed_crowd(live, &found);
+            } else if live.limited_calls > limits.late_calls && looked_at - watchers > limits.crowd
+            {
+                let members = found.iter().flat_map(|it| &self.groups.get(*it).members).copied();
+                let filtering = members.filter(|it| !self.watchers[*it as usize].wants(&change));
+                self.shed_watchers(live, filtering.collect());
             }
             if live.pairs.len() + live.set_aside_len >= limits.pairs {
                 self.shed(live);
             }
         }
-        live.boost = 0;
+        (live.boost, live.limited_calls) = (0, 0);
         // An incomplete delivery is continued by the next call.
         self.deliver(reader, live, current, &mut bytes_left, sink)?;
         Ok(())
@@ -377,9 +374,13 @@ impl<S: Copy> WatchHub<S> {
         let is_large = |group: &GroupId| members(group).len() > self.limits.crowd;
         let has_large = groups.iter().any(is_large);
         let shed = groups.iter().filter(|it| !has_large || is_large(it)).flat_map(members);
-        let shed = Vec::from_iter(shed.copied());
+        self.shed_watchers(live, shed.copied().collect());
+    }
+
+    /// Makes the synced watchers with these `indices` unsynced, and drops their buffered events.
+    fn shed_watchers(&mut self, live: &mut LiveDelivery, indices: Vec<u32>) {
         live.put_aside();
-        for index in shed {
+        for index in indices {
             let watcher = &mut self.watchers[index as usize];
             let (slot, next) = (watcher.slot(index), watcher.next.max(self.notified + 1));
             watcher.is_heavy = true;

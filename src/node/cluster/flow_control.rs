@@ -7,13 +7,13 @@ use crate::node::limits::{CHOKE_NOTICE_INTERVAL_MS, CHOKE_NOTICE_MS, FOLLOWER_BA
 use crate::node::message::{PeerMessage, Refusal};
 use crate::raft::NodeId;
 
-/// Tells a member that the sender is choked. No proposal has this attempt, so earlier releases ignore it.
+/// Tells a follower that the leader is choked. No proposal has this attempt, so earlier releases ignore it.
 const CHOKE_NOTICE: PeerMessage =
     PeerMessage::Refused { id: 0, attempt: 0, refusal: Refusal::Later };
 
 pub(super) struct FlowControl {
     next_notice_ms: u64,
-    /// Another member counts as choked until this time.
+    /// The leader counts as choked until this time.
     choked_until_ms: u64,
     /// Only the simulator uses a value other than [`FOLLOWER_BACKLOG_BYTES_MAX`].
     backlog_bytes_max: u64,
@@ -36,14 +36,7 @@ impl Node {
     /// Makes the followers throttle their clients while this leader throttles its own. Otherwise their writes would take it
     /// to the limit at which all writes stall.
     pub(in crate::node) fn announce_choke(&mut self) {
-        if self.is_store_choked() {
-            self.throttle_peers();
-        }
-    }
-
-    /// Makes the other members throttle their clients' writes for a moment.
-    pub(crate) fn throttle_peers(&mut self) {
-        if self.now_ms < self.cluster.flow.next_notice_ms {
+        if self.now_ms < self.cluster.flow.next_notice_ms || !self.is_store_choked() {
             return;
         }
         self.cluster.flow.next_notice_ms = self.now_ms + CHOKE_NOTICE_INTERVAL_MS;
@@ -58,7 +51,7 @@ impl Node {
         self.cluster.flow.choked_until_ms = self.now_ms + CHOKE_NOTICE_MS;
     }
 
-    /// Whether the server should throttle writes, because this member or another one cannot keep up with them.
+    /// Whether the server should throttle writes, because this member or its leader cannot keep up with them.
     pub fn is_choked(&self) -> bool {
         self.now_ms < self.cluster.flow.choked_until_ms || self.is_store_choked()
     }

@@ -674,29 +674,27 @@ fn watch_deletions(fixture: &mut Fixture, peer: &Peer, count: i64) {
 }
 
 #[test]
-fn late_events_of_many_watchers_at_a_follower_throttle_the_writes_at_the_leader() {
+fn many_filtering_watchers_at_a_follower_delay_neither_other_events_nor_writes() {
     let success =
         Vec::from_iter((0..128).map(|n| op(Request::RequestPut(put(&format!("key/{n}"), vec![])))));
     let txn = TxnRequest { success, ..Default::default() };
-    for (watchers, is_throttled) in [(1, false), (4_000, true)] {
-        let mut trio = Trio::new(true);
-        let (leader, follower) = (trio.leader, trio.follower);
-        watch_deletions(&mut trio.members[follower], &trio.clients[follower], watchers);
-        for _ in 0..20 {
-            let stream = trio.open(leader, "KV/Txn", "");
-            trio.send(leader, stream, &txn, true);
-        }
-        trio.pass(250);
-        assert_eq!(trio.members[leader].server.node().is_choked(), is_throttled);
-        trio.pass(3_000);
-        assert!(!trio.members[leader].server.node().is_choked());
+    let mut trio = Trio::new(true);
+    let (leader, follower) = (trio.leader, trio.follower);
+    watch_deletions(&mut trio.members[follower], &trio.clients[follower], 4_000);
+    for _ in 0..20 {
+        let stream = trio.open(leader, "KV/Txn", "");
+        trio.send(leader, stream, &txn, true);
     }
+    trio.pass(250);
+    assert_eq!(trio.members[follower].server.core.watch.hub.notified(), 21);
+    assert!(!trio.members[leader].server.node().is_choked());
 }
 
 #[test]
 fn writes_wait_while_their_events_are_late() {
     let mut flood = Flood::new(4);
-    watch_deletions(&mut flood.fixture, &flood.peers[0], 4_000);
+    // More would be made to catch up by themselves.
+    watch_deletions(&mut flood.fixture, &flood.peers[0], 99);
     let success =
         Vec::from_iter((0..128).map(|n| op(Request::RequestPut(put(&format!("key/{n}"), vec![])))));
     let txn = TxnRequest { success, ..Default::default() };

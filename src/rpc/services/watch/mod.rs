@@ -438,10 +438,6 @@ impl Core {
         // Compaction may now remove the revisions that all synced watchers have been notified of.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
         self.watch.note_delivery(self.node.applier.mvcc.current_revision());
-        // A member that is only catching up must not slow the cluster down.
-        if self.watch.is_late() && self.watch.hub.is_crowded() {
-            self.node.throttle_peers();
-        }
         // Pin their read views in this iteration, before a compaction can remove the events.
         for key in long {
             self.start_large_watch_response(connections, key);
