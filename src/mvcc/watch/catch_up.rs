@@ -274,13 +274,14 @@ impl<S: Copy> WatchHub<S> {
             scan.at = change.revision.next();
             scan.events.next();
             self.groups.matching(change.key, &mut found);
-            let (mut watchers, mut looked_at) = (0, found.len());
+            let groups = found.len();
+            let (mut watchers, mut looked_at) = (0, groups);
             for group in found.drain(..) {
                 let Some(members) = scan.by_group.get(&group) else { continue };
                 looked_at += members.len();
                 watchers += self.collect(scan, group, reader, &change)?;
             }
-            left = left.saturating_sub(work(watchers, looked_at));
+            left = left.saturating_sub(work(watchers, looked_at, change.key, groups));
             if scan.pairs >= limits.pairs {
                 self.shed_members(reader, scan, sink)?;
             }

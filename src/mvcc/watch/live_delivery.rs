@@ -197,7 +197,7 @@ impl<S: Copy> WatchHub<S> {
                     }
                 }
             }
-            left = left.saturating_sub(work(watchers, looked_at));
+            left = left.saturating_sub(work(watchers, looked_at, change.key, found.len()));
             live.matches = looked_at + if is_next { 0 } else { live.matches };
             if live.matches >= limits.pairs && looked_at > limits.crowd {
                 self.shed_crowd(live, &found);

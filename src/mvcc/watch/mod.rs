@@ -103,11 +103,12 @@ const LIMITS: Limits = Limits {
 };
 
 const RESPONSE_COST_BYTES: usize = 500;
+const COMPARED_BYTES_PER_WORK: usize = 2 << 10;
 
 /// The cost of processing one put or delete, which counts against `Limits::work`. `looked_at` watchers were checked for
-/// the change, and `watchers` of them receive its event.
-fn work(watchers: usize, looked_at: usize) -> usize {
-    4 + (watchers + looked_at) / 8
+/// the change, and `watchers` of them receive its event. Its `key` was compared with the ranges of `groups` groups.
+fn work(watchers: usize, looked_at: usize, key: &[u8], groups: usize) -> usize {
+    4 + (watchers + looked_at) / 8 + (groups + 1) * key.len() / COMPARED_BYTES_PER_WORK
 }
 
 /// The parameters of a new watcher. `S` identifies the watch stream that it belongs to; stream IDs are never reused.

@@ -506,6 +506,31 @@ fn huge_revision_with_many_watchers_hardly_delays_the_events_of_others() {
 }
 
 #[test]
+fn long_keys_count_towards_the_work_of_a_call() {
+    let key = |end: usize| format!("{}{end:03}", "k".repeat(50_000));
+    // The watchers are synced, or have to catch up.
+    for start_revision in [0, 2] {
+        let mut bench = Bench::new(1);
+        let last = (0..10).map(|n| bench.fixture.put(&key(n), "")).last().unwrap();
+        let current = if start_revision == 0 { 1 } else { last };
+        bench.hub = WatchHub::new(current);
+        bench.hub.limits.far_revisions = i64::MAX;
+        for id in 0..400 {
+            let range = KeyRange::new(key(0).into(), key(100 + id as usize).into());
+            let new = NewWatcher { range, no_put: true, ..watch_of(id, "", start_revision) };
+            bench.hub.create(new, current);
+        }
+        let is_done = |_: &usize| {
+            bench.hub.notify(bench.fixture.reader(), &mut bench.sink).unwrap();
+            bench.hub.catch_up(bench.fixture.reader(), &mut bench.sink).unwrap();
+            bench.hub.notified() == last && bench.hub.unsynced() == 0
+        };
+        let calls = (1..1_000).find(is_done).expect("an end");
+        assert!(calls >= 8, "{calls}");
+    }
+}
+
+#[test]
 fn streamed_response_fails_if_the_store_lacks_one_of_its_events() {
     let (mut bench, mut damaged) = (Bench::new(10), Bench::new(10));
     bench.hub.limits = Limits { response_bytes: 1, ..LIMITS };
