@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::store::cost;
 
-/// The cost of one step. Reading a value takes as many steps as its cost amounts to.
+/// The cost of one step. Reading a value or a long key takes as many steps as its cost amounts to.
 const STEP_COST: u64 = 128;
 
 /// Progress of evaluating a transaction's compares.
@@ -120,6 +120,9 @@ impl Reader<'_> {
         entry: &Entry<'_>,
         steps: &mut u64,
     ) -> Result<bool, MvccError> {
+        let key_cost = entry.prefix.len() as u64 / cost::BYTES_PER_UNIT;
+        self.view.charge(key_cost);
+        *steps = steps.saturating_sub(key_cost / STEP_COST);
         let ordering = if compare.target == CompareTarget::Value as i32 {
             let wanted: &[u8] = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value,

@@ -93,3 +93,17 @@ fn pause_of_the_log_lets_in_no_more_work_than_it_lasts() {
     let proposed = flood.fixture.server.core.proposals.len();
     assert!((1..=1 + 800 / 140).contains(&proposed), "{proposed}");
 }
+
+#[test]
+fn compares_of_long_keys_take_several_iterations() {
+    let mut flood = Flood::new(1);
+    for number in 0..10 {
+        flood.time(0, PUT, &put(&format!("key/{number}{}", "k".repeat(200_000)), Vec::new()));
+    }
+    let mut read_only = comparing("key/", 100);
+    read_only.success.clear();
+    for txn in [comparing("key/", 100), read_only] {
+        let iterations = flood.time(0, TXN, &txn);
+        assert!(iterations >= 8, "{iterations}");
+    }
+}
