@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
 use super::large_range::key_after;
-use super::reader::{Entry, Reader};
+use super::reader::{Entry, Reader, extra_keys};
 use super::record::KeyMeta;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::Compare;
@@ -120,9 +120,7 @@ impl Reader<'_> {
         entry: &Entry<'_>,
         steps: &mut u64,
     ) -> Result<bool, MvccError> {
-        let key_cost = entry.prefix.len() as u64 / cost::BYTES_PER_UNIT;
-        self.view.charge(key_cost);
-        *steps = steps.saturating_sub(key_cost / STEP_COST);
+        *steps = steps.saturating_sub(extra_keys(entry.prefix));
         let ordering = if compare.target == CompareTarget::Value as i32 {
             let wanted: &[u8] = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value,

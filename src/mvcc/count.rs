@@ -6,7 +6,7 @@
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KEY, KeyBuf, REV};
-use super::reader::Reader;
+use super::reader::{Reader, extra_keys};
 use super::record::Record;
 use super::revision::Revision;
 
@@ -93,6 +93,9 @@ impl Reader<'_> {
             }
             let malformed = || MvccError::damaged("a record of a change is malformed");
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
+            let key = record.key().unwrap_or_default();
+            self.view.charge(key.len() as u64);
+            undone += extra_keys(key);
             // An update of an existing key does not change the count.
             if (record.tombstone || record.create)
                 && interval.contains(record.key().ok_or_else(malformed)?)

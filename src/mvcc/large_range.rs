@@ -15,7 +15,7 @@ use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf, unescape};
 use super::merge_sort::Rows;
 use super::range::{KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
-use super::reader::{Entry, MessageLookup, Reader};
+use super::reader::{Entry, MessageLookup, Reader, extra_keys};
 use super::record::{KeyMeta, put_key_only};
 use super::residency_probe::ResidencyProbe;
 use super::revision::Revision;
@@ -215,8 +215,8 @@ impl LargeRange {
         let mut steps = 0;
         while scan.next()? {
             self.seen += 1;
-            steps += 1;
             let entry = scan.entry()?;
+            steps += 1 + extra_keys(entry.prefix);
             if self.stage == Stage::Measuring
                 && query.filter.admits(&entry)
                 && !self.choose(reader, &query, &entry, &mut steps)?
@@ -299,8 +299,8 @@ impl LargeRange {
                 return Err(MvccError::damaged("a pinned range has become shorter"));
             }
             let entry = scan.entry()?;
-            looked_at += 1;
-            self.steps += 1;
+            looked_at += 1 + extra_keys(entry.prefix);
+            self.steps += 1 + extra_keys(entry.prefix);
             if query.filter.admits(&entry) {
                 let main = entry.revision.main;
                 // Consecutive revisions are neighbours in the REV tree, and cost little to look up.

@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use super::batched_lookup::BatchedLookup;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
-use super::reader::{Entry, MessageLookup, Reader};
+use super::reader::{Entry, MessageLookup, Reader, extra_keys};
 use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
 use super::response::BYTES_AT_ONCE_MAX;
 use super::stored::Stored;
@@ -239,12 +239,14 @@ impl<'a> Reader<'a> {
         let mut batch = BatchedLookup::new(self.messages(), out);
         let start = out.len();
         let (mut seen, mut written, mut more, mut bytes) = (0, 0, false, 0_usize);
+        let mut steps = 0;
         while scan.next()? {
             seen += 1;
             let entry = scan.entry()?;
+            steps += 1 + extra_keys(entry.prefix);
             if !query.filter.admits(&entry) {
                 // Rejected keys write nothing, but still take time.
-                if seen > query.bounds.keys {
+                if steps > query.bounds.keys {
                     return Ok(Found::over_budget());
                 }
                 continue;
@@ -284,15 +286,17 @@ impl<'a> Reader<'a> {
         let mut rows = Vec::new();
         let mut scan = self.scan(query.interval, query.revision);
         let messages = self.messages();
-        let (mut fetched, mut compared_bytes) = (0, 0);
+        let (mut fetched, mut long, mut compared_bytes) = (0, 0, 0);
         while scan.next()? {
-            fetched += 1;
             let entry = scan.entry()?;
+            fetched += 1;
+            long += extra_keys(entry.prefix);
             if query.filter.admits(&entry) {
                 rows.push(Row::new(&messages, &entry, sort)?);
                 compared_bytes += if sort.by_value() { entry.meta.value_len } else { 0 };
             }
-            if fetched > query.bounds.keys || compared_bytes > query.bounds.compared_bytes() {
+            if fetched + long > query.bounds.keys || compared_bytes > query.bounds.compared_bytes()
+            {
                 return Ok(Found::over_budget());
             }
         }

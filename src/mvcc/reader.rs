@@ -277,6 +277,11 @@ pub(super) struct Entry<'c> {
     pub meta: KeyMeta,
 }
 
+/// In the limits on the keys of a step, each 512 bytes of `key` count as one more key.
+pub(super) fn extra_keys(key: &[u8]) -> u64 {
+    key.len() as u64 / 512
+}
+
 pub(super) fn entry<'c>(cursor: &'c Cursor<'_>) -> Result<Entry<'c>, MvccError> {
     let (prefix, revision) = split_key(cursor)?;
     let meta = KeyMeta::decode(cursor.value()?).ok_or_else(malformed_entry)?;

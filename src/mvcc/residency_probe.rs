@@ -5,7 +5,7 @@ use super::compression;
 use super::error::MvccError;
 use super::keys::{BASES, End, Interval, KeyBuf};
 use super::merge_sort::Row;
-use super::reader::{MessageLookup, Reader};
+use super::reader::{MessageLookup, Reader, extra_keys};
 use super::revision::{REVISION_LEN, Revision};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -145,7 +145,7 @@ impl<'a> ResidencyProbe<'a> {
         while left > 0 && self.has_budget() && scan.next()? {
             let entry = scan.entry()?;
             left -= 1;
-            self.keys += 1;
+            self.keys += 1 + extra_keys(entry.prefix);
             if values {
                 self.value(&messages, entry.revision, entry.meta.value_len);
             }

@@ -32,6 +32,8 @@ pub(super) const BACKLOG_AT_ONCE_BYTES: usize = 8 << 20;
 pub(super) const BYTES_AT_ONCE_MIN: usize = 16 << 10;
 /// The cost (`store::cost`) of trying a range and of deferring it.
 const DEFERRING_COST: u64 = 500;
+/// A range that costs more than this for each key counts as more keys. Long keys do that.
+const KEY_COST_MAX: u64 = 1_000;
 
 /// A response body under construction.
 #[derive(Debug)]
@@ -135,7 +137,7 @@ impl ResponseBuilder {
         moment: Option<Moment>,
         request: &RangeRequest,
     ) -> Result<(), MvccError> {
-        let before = self.bytes.len();
+        let (before, cost_before) = (self.bytes.len(), reader.view.cost());
         let result = reader.range_within(request, self.budget, &mut self.bytes)?;
         if let Some((outcome, looked_at)) = result {
             put_int(&mut self.bytes, MORE, i64::from(outcome.more));
@@ -143,7 +145,8 @@ impl ResponseBuilder {
             // Counting at a past revision costs one step per change since then, not one per key.
             let past = reader.newest_at(reader.resolve(request.revision)?);
             let past = past.map_or(0, |at| reader.revisions().current - at.main);
-            self.spend(before, looked_at.max(past as u64).max(1));
+            let long = (reader.view.cost() - cost_before) / KEY_COST_MAX;
+            self.spend(before, looked_at.max(past as u64).max(long).max(1));
             return Ok(());
         }
         let range = LargeRange::new(request, reader)?;

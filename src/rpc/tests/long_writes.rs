@@ -4,7 +4,9 @@ use super::flood::{Flood, PUT, TXN, op, put};
 use crate::apply::Slices;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, TxnRequest};
+use crate::proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+};
 
 /// A transaction that compares the version of all keys from `key` to `key0` this many `times`.
 fn comparing(key: &'static str, times: usize) -> TxnRequest {
@@ -94,16 +96,33 @@ fn pause_of_the_log_lets_in_no_more_work_than_it_lasts() {
     assert!((1..=1 + 800 / 140).contains(&proposed), "{proposed}");
 }
 
-#[test]
-fn compares_of_long_keys_take_several_iterations() {
+fn with_long_keys(count: usize) -> Flood {
     let mut flood = Flood::new(1);
-    for number in 0..10 {
+    for number in 0..count {
         flood.time(0, PUT, &put(&format!("key/{number}{}", "k".repeat(200_000)), Vec::new()));
     }
-    let mut read_only = comparing("key/", 100);
-    read_only.success.clear();
-    for txn in [comparing("key/", 100), read_only] {
-        let iterations = flood.time(0, TXN, &txn);
-        assert!(iterations >= 8, "{iterations}");
+    flood
+}
+
+#[test]
+fn compares_of_long_keys_take_several_iterations() {
+    let iterations = with_long_keys(10).time(0, TXN, &comparing("key/", 100));
+    assert!(iterations >= 8, "{iterations}");
+}
+
+#[test]
+fn ranges_over_many_long_keys_are_not_read_at_once() {
+    let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
+    let counting = RangeRequest { count_only: true, revision: 2, ..all.clone() };
+    let filtering = RangeRequest { min_mod_revision: 1 << 40, ..all };
+    for (keys, ranges, is_at_once) in [(10, 1, true), (10, 20, false), (30, 1, false)] {
+        let flood = with_long_keys(keys);
+        let applier = &flood.fixture.server.node().applier;
+        for range in [&counting, &filtering] {
+            let success = vec![op(Request::RequestRange(range.clone())); ranges];
+            let txn = TxnRequest { success, ..Default::default() };
+            let reply = applier.mvcc.reader(applier.store.view()).read_txn_up_to(&txn, 1 << 20);
+            assert_eq!(reply.unwrap().is_some(), is_at_once, "{keys} keys, {ranges} ranges");
+        }
     }
 }
