@@ -34,7 +34,7 @@ impl Node {
         let polls = &self.requests.polls;
         let is_incomplete = polls.open.as_ref().is_none_or(|it| !it.missing.is_empty());
         if polls.passed_read < read && is_incomplete && polls.retry_ms <= self.now_ms {
-            self.begin_poll();
+            self.send_poll();
         }
         let (applied, polls) = (self.applier.applied_index(), &mut self.requests.polls);
         if let Some(poll) = polls.open.take_if(|it| it.missing.is_empty() && it.index <= applied) {
@@ -43,20 +43,33 @@ impl Node {
         read <= polls.passed_read
     }
 
-    fn begin_poll(&mut self) {
+    /// Begins a poll, or repeats the open one. That keeps its context, because a response may take longer than [`RETRY_MS`].
+    fn send_poll(&mut self) {
         self.requests.polls.retry_ms = self.now_ms + RETRY_MS;
-        let missing = Vec::from_iter(self.peers().map(|(id, _)| id));
-        let has_replayed = missing.is_empty() && self.requests.replays_to.is_none();
+        let peers = Vec::from_iter(self.peers().map(|(id, _)| id));
+        let has_replayed = peers.is_empty() && self.requests.replays_to.is_none();
         // A waiting change may have added a member that this one does not know.
         if !(self.raft.is_leader() && (self.requests.polls.has_applied_own || has_replayed))
-            || !missing.iter().all(|id| self.takes_extra_messages(*id))
+            || !peers.iter().all(|id| self.takes_extra_messages(*id))
             || self.is_changing_members()
         {
             return;
         }
-        let (context, last_read) = (self.fresh_id(), self.requests.last_read);
-        self.messages.extend(missing.iter().map(|id| (*id, ExtraMessage::Poll { context }.wrap())));
-        self.requests.polls.open = Some(Poll { context, last_read, missing, index: 0 });
+        let poll = match self.requests.polls.open.take() {
+            Some(mut poll) => {
+                poll.missing.retain(|id| peers.contains(id));
+                poll
+            }
+            None => Poll {
+                context: self.fresh_id(),
+                last_read: self.requests.last_read,
+                missing: peers,
+                index: 0,
+            },
+        };
+        let request = ExtraMessage::Poll { context: poll.context };
+        self.messages.extend(poll.missing.iter().map(|id| (*id, request.wrap())));
+        self.requests.polls.open = Some(poll);
     }
 
     pub(crate) fn handle_poll(&mut self, from: NodeId, context: u64) {

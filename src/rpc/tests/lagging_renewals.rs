@@ -191,33 +191,53 @@ fn follower_that_has_missed_auth_enable_renews_only_for_a_permitted_certificate(
     }
 }
 
+/// Proposes an entry that takes the `slow` members 4 s, and then a request of this type.
+fn propose_behind_long_entry(trio: &mut Trio, slow: &[usize], entry: &(u32, Vec<u8>)) {
+    trio.lags = false;
+    for at in slow {
+        let slices = Slices { compared_keys: 1, weight_min: 1, cost: 1 };
+        trio.members[*at].server.node_mut().set_slices(slices);
+    }
+    let (key, range_end) = ("p".into(), "q".into());
+    let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }; 400];
+    let long = (Kind::Txn as u32, pb::TxnRequest { compare, ..Default::default() }.encode_to_vec());
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    for (field, request) in [&long, entry] {
+        let node = trio.members[trio.leader].server.node_mut();
+        node.propose_for(Some(&root), *field, request).unwrap();
+    }
+    trio.pass(100);
+}
+
+fn user_deletion() -> (u32, Vec<u8>) {
+    let delete = pb::AuthUserDeleteRequest { name: "u".to_owned() };
+    (crate::auth::Kind::UserDelete as u32, delete.encode_to_vec())
+}
+
 #[test]
 fn renewal_passes_any_entry_unless_a_member_has_applied_it() {
-    let revoke = pb::LeaseRevokeRequest { id: LEASE }.encode_to_vec();
-    let delete = pb::AuthUserDeleteRequest { name: "u".to_owned() }.encode_to_vec();
-    let entries =
-        [(Kind::LeaseRevoke as u32, revoke), (crate::auth::Kind::UserDelete as u32, delete)];
-    for (entry, has_fast_member) in entries.iter().flat_map(|it| [(it, false), (it, true)]) {
-        let mut world = World::new(true);
-        world.trio.lags = false;
-        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        world.ok("KV/Put", &put);
-        let (leader, follower) = (world.trio.leader, world.trio.follower);
-        for at in (0..3).filter(|at| !has_fast_member || [leader, follower].contains(at)) {
-            let slices = Slices { compared_keys: 1, weight_min: 1, cost: 1 };
-            world.trio.members[at].server.node_mut().set_slices(slices);
+    let revoke = (Kind::LeaseRevoke as u32, pb::LeaseRevokeRequest { id: LEASE }.encode_to_vec());
+    for entry in [revoke, user_deletion()] {
+        for (slow, renewed) in [(3, 100), (2, 0)] {
+            let mut world = World::new(true);
+            let (leader, follower) = (world.trio.leader, world.trio.follower);
+            let members = [leader, follower, 3 - leader - follower];
+            propose_behind_long_entry(&mut world.trio, &members[..slow], &entry);
+            assert_eq!(world.renew(), (renewed, String::new()));
+            assert_eq!(world.trio.members[leader].server.node().unapplied(), 2);
         }
-        let (key, range_end) = ("k".into(), "l".into());
-        let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }; 200];
-        let long =
-            (Kind::Txn as u32, pb::TxnRequest { compare, ..Default::default() }.encode_to_vec());
-        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
-        for (field, request) in [&long, entry] {
-            let node = world.trio.members[leader].server.node_mut();
-            node.propose_for(Some(&root), *field, request).unwrap();
-        }
-        world.trio.pass(100);
-        assert_eq!(world.renew(), (if has_fast_member { 0 } else { 100 }, String::new()));
-        assert_eq!(world.trio.members[leader].server.node().unapplied(), 2);
     }
+}
+
+#[test]
+fn poll_ends_although_a_response_takes_longer_than_its_retry() {
+    let World { mut trio, user, .. } = World::new(true);
+    trio.delay_ms = 1_200;
+    propose_behind_long_entry(&mut trio, &[0, 1, 2], &user_deletion());
+    let at = trio.leader;
+    let stream = trio.open(at, "Lease/LeaseKeepAlive", &user);
+    trio.send(at, stream, &pb::LeaseKeepAliveRequest { id: LEASE }, true);
+    trio.pass(1_500);
+    assert_eq!(trio.clients[at].status(stream), (Some("0"), ""));
+    assert_eq!(trio.members[at].server.node().unapplied(), 2);
 }

@@ -1,4 +1,4 @@
-//! Three members that exchange their messages and statuses without faults, unless a test withholds entries.
+//! Three members that exchange their messages and statuses without faults, unless a test withholds entries or delays messages.
 
 use prost::Message;
 
@@ -17,6 +17,10 @@ pub struct Trio {
     pub follower: usize,
     /// Whether `follower` gets no entries.
     pub lags: bool,
+    /// The delay of each [`ExtraMessage`] from `follower`.
+    pub delay_ms: u64,
+    /// The time at which each of those arrives, and its receiver.
+    delayed: Vec<(u64, usize, PeerMessage)>,
     /// Members of earlier releases send no status.
     has_statuses: bool,
     /// The number of messages so far that were an [`ExtraMessage`].
@@ -35,6 +39,8 @@ impl Trio {
             leader: 0,
             follower: 0,
             lags: false,
+            delay_ms: 0,
+            delayed: Vec::new(),
             has_statuses,
             extra_messages: 0,
         };
@@ -52,6 +58,10 @@ impl Trio {
     }
 
     fn step(&mut self) {
+        let Fixture { id, now_ms, .. } = self.members[self.follower];
+        for (_, to, message) in self.delayed.extract_if(.., |it| it.0 <= now_ms) {
+            self.members[to].hear(id, message);
+        }
         for from in 0..3 {
             let sender = &mut self.members[from];
             sender.now_ms += STEP_MS - 1;
@@ -68,8 +78,11 @@ impl Trio {
                     message,
                     PeerMessage::Raft(raft::Message { body: Body::Append { .. }, .. })
                 );
-                self.extra_messages += usize::from(ExtraMessage::json_in(&message).is_some());
-                if !(self.lags && to == self.follower && has_entries) {
+                let is_extra = ExtraMessage::json_in(&message).is_some();
+                self.extra_messages += usize::from(is_extra);
+                if is_extra && from == self.follower && self.delay_ms > 0 {
+                    self.delayed.push((now_ms + self.delay_ms, to, message));
+                } else if !(self.lags && to == self.follower && has_entries) {
                     self.members[to].hear(id, message);
                 }
             }
