@@ -33,7 +33,8 @@ struct Attached {
 #[derive(Default)]
 pub struct WaitingChanges {
     granted: BTreeSet<i64>,
-    attached: BTreeMap<i64, Attached>,
+    /// For each lease, by the user who attaches the keys. That is empty if its permissions may not be checked.
+    attached: BTreeMap<i64, BTreeMap<String, Attached>>,
     /// The names of the users and the roles that may lose something.
     users: BTreeSet<Bytes>,
     roles: BTreeSet<Bytes>,
@@ -138,7 +139,8 @@ impl WaitingChanges {
             return;
         }
         let new = || Attached { bounds: (key.clone(), key.clone()), keys: Some(Vec::new()) };
-        let Attached { bounds, keys } = self.attached.entry(lease).or_insert_with(new);
+        let by_user = self.attached.entry(lease).or_default().entry(self.denials.user().to_owned());
+        let Attached { bounds, keys } = by_user.or_insert_with(new);
         if key < bounds.0 {
             bounds.0 = key.clone();
         } else if key > bounds.1 {
@@ -157,10 +159,13 @@ impl WaitingChanges {
                 .permitted_until(who, Right::Write, first)
                 .is_ok_and(|end| end.is_none_or(|end| last < end)),
         };
+        // A user's own put is denied unless it may write the key.
+        let mut attached = self.attached.get(&lease.0).into_iter().flatten();
+        let is_own = |user: &String| !user.is_empty() && *user == who.user;
         !self.enables_auth
             && !self.users.contains(who.user.as_bytes())
             && !auth.roles_of(&who.user).iter().any(|role| self.roles.contains(role.as_bytes()))
-            && self.attached.get(&lease.0).is_none_or(writes_all)
+            && attached.all(|(user, keys)| is_own(user) || writes_all(keys))
     }
 }
 

@@ -36,6 +36,11 @@ impl Denials {
         self.who = (applier.auth.is_enabled() && !self.is_unsure).then(who);
     }
 
+    /// The user of the current entry. It is empty unless the applied permissions will decide that entry.
+    pub fn user(&self) -> &str {
+        self.who.as_ref().map_or("", |who| &who.user)
+    }
+
     pub fn denies_admin(&self, applier: &Applier) -> bool {
         self.who.as_ref().is_some_and(|who| applier.auth.require_admin(who).is_err())
     }

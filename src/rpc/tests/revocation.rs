@@ -347,6 +347,7 @@ fn renew_behind(entries: Vec<Entry>) -> (bool, Result<i64, String>) {
     let added = world.ok("Cluster/MemberAdd", &add);
     let learner = world.root.answers[&added].message::<pb::MemberAddResponse>().member.unwrap().id;
     world.fixture.hear(learner, crate::node::PeerMessage::Supports { level: 1 });
+    world.ok("Auth/RoleGrantPermission", &grant(Type::Write, "y", ""));
     world.ok("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 7, ttl: 60 });
     propose(&mut world, puts("root", 0, (0..200).map(|at| format!("k{at}"))));
     propose(&mut world, puts("u", 7, ["w".to_owned()]));
@@ -379,7 +380,10 @@ fn renew_behind(entries: Vec<Entry>) -> (bool, Result<i64, String>) {
 #[test]
 fn renewal_passes_a_long_entry_unless_a_later_one_may_take_its_permission() {
     let own = |count: usize| (0..count).map(|at| format!("w{at}"));
-    for entry in [puts("root", 7, own(1)), puts("root", 7, own(100)), delete_user("root", "v")] {
+    let scattered = puts("u", 7, own(100).chain(["y".to_owned()]));
+    for entry in
+        [puts("root", 7, own(1)), puts("root", 7, own(100)), scattered, delete_user("root", "v")]
+    {
         assert_eq!(renew_behind(vec![entry]), (true, Ok(60)));
     }
     for (entry, error) in [
