@@ -28,7 +28,7 @@ pub enum Read {
     LeaseKeys(Caller, LeaseTimeToLiveRequest, (i64, i64)),
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
-    /// The encoded request of a RoleGrantPermission call.
+    /// The encoded request of a RoleGrantPermission call, and its part of `Scheduler::grants`.
     Grant(Caller, Bytes, Share),
     LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
@@ -216,10 +216,9 @@ impl Core {
             }
             Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
             Read::Login(caller, login) => return self.check_password(connections, caller, login),
-            Read::Grant(caller, message, cost) if caller.waits(connections) => {
+            Read::Grant(caller, message, _cost) if caller.waits(connections) => {
                 let credentials = &self.credentials(connections, caller);
-                let UnaryResult::Now(result) =
-                    self.propose_grant(credentials, caller, message, cost)
+                let UnaryResult::Now(result) = self.propose_grant(credentials, caller, message)
                 else {
                     return;
                 };

@@ -23,7 +23,6 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::scheduler::fair_queue::{CREDIT, FairQueue, Tier, User};
 use crate::rpc::traffic::client::hash_of_user;
-use crate::rpc::transport::backpressure::share::Share;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
@@ -238,7 +237,6 @@ impl Core {
         credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-        cost: Share,
     ) -> UnaryResult {
         let grant = attempt!(decode(message.clone()));
         if !self.node.grants_exactly() && self.node.applier.auth.keeps_other_type(&grant) {
@@ -250,6 +248,8 @@ impl Core {
                 if caller.deadline_ms <= self.now_ms + spare_ms {
                     return error::GRANT_NOT_EXACT.into();
                 }
+                // It has no cost meanwhile, so that other grants go on.
+                let cost = self.scheduler.grants.share();
                 self.reads.repeat_later(Read::Grant(caller, message, cost));
                 return UnaryResult::Later;
             }

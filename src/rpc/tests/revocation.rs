@@ -266,7 +266,13 @@ fn lowering_grant_waits_idly_and_fails_if_a_member_keeps_compression_off() {
     let first_read = trio.members[at].server.node().next_read();
     let stream = trio.open(at, path, "");
     trio.send(at, stream, &grant(Type::Read, "p", "q"), true);
-    trio.pass(4_000);
+    trio.pass(1_000);
+    assert_eq!(
+        trio.members[at].server.core.scheduler.grants.bytes(),
+        0,
+        "it holds up other grants"
+    );
+    trio.pass(3_000);
     let error = crate::rpc::error::GRANT_NOT_EXACT;
     assert_eq!(trio.clients[at].status(stream), (Some("9"), &*error.message));
     let node = trio.members[at].server.node();
