@@ -372,10 +372,18 @@ impl Node {
 
     /// Serves the renewals that wait for the sorted `reads`. Returns whether some remain because their lease is in `changed`.
     fn renew_unless_changed(&mut self, reads: &[u64], changed: &BTreeSet<i64>) -> bool {
+        // The response for a missing lease must not wait either, because the later ones of its stream wait behind it.
+        let granted = self.raft.unapplied().filter_map(|it| envelope::granted_lease(&it.data));
+        let granted = BTreeSet::from_iter(granted);
+        // A snapshot that is being installed may have any lease.
+        let first = self.raft.unapplied().next().map(|it| it.index.0);
+        let knows_all = self.has_store() && first == Some(self.applier.applied_index() + 1);
         let mut is_blocked = false;
         let mut is_safe = |it: &mut LeaseRequest| {
-            let is_due = it.kind == RequestKind::Renew && self.applier.lessor.contains(it.lease);
-            let is_changed = is_due && changed.contains(&it.lease.0);
+            let exists = self.applier.lessor.contains(it.lease);
+            let stays_missing = knows_all && !granted.contains(&it.lease.0);
+            let is_due = it.kind == RequestKind::Renew && (exists || stays_missing);
+            let is_changed = is_due && exists && changed.contains(&it.lease.0);
             is_blocked |= is_changed;
             is_due && !is_changed
         };

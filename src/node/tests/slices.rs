@@ -6,7 +6,7 @@ use super::*;
 use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseRevokeRequest, RangeRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
 /// Each turn deletes a leaf or two.
@@ -99,10 +99,16 @@ fn other_leases_are_renewed_during_a_long_revocation() {
     let revoke = LeaseRevokeRequest { id: 1 }.encode_to_vec();
     net.node(leader).propose(Kind::LeaseRevoke, &revoke).unwrap();
     net.until("a slice", |net| net.node(leader).applier.store.is_suspended());
-    let [revoked, other] = [1, 2].map(|lease| net.node(follower).renew_lease(LeaseId(lease)));
+    let grant = LeaseGrantRequest { id: 4, ttl: 60 }.encode_to_vec();
+    net.node(leader).propose(Kind::LeaseGrant, &grant).unwrap();
+    net.until("the grant", |net| net.node(leader).unapplied() == 2);
+    let [revoked, other, missing, granted] =
+        [1, 2, 3, 4].map(|lease| net.node(follower).renew_lease(LeaseId(lease)));
+    assert_eq!(lease_response(&mut net, follower, missing), LeaseResponse::Renewed { ttl_s: 0 });
     assert_eq!(lease_response(&mut net, follower, other), LeaseResponse::Renewed { ttl_s: 60 });
     assert!(net.node(leader).applier.store.is_suspended());
     assert_eq!(lease_response(&mut net, follower, revoked), LeaseResponse::Renewed { ttl_s: 0 });
+    assert_eq!(lease_response(&mut net, follower, granted), LeaseResponse::Renewed { ttl_s: 60 });
     net.settle();
     net.common_digest();
 }
