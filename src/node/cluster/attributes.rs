@@ -23,10 +23,13 @@ impl Node {
 
     /// Proposes this member's name and client URLs if the member list has different ones. Like etcd, it also does so
     /// once after each start, because the list of another member may lack them: `822dbac` could lose them in an import.
+    /// That is repeated until a proposal of this process has been applied.
     pub(in crate::node) fn publish(&mut self) {
         let is_due = self.cluster.publish_retry_ms <= self.now_ms && self.is_caught_up();
-        let is_known =
-            || self.cluster.has_proposed_attributes || self.applier.cluster.members().len() == 1;
+        let is_known = || {
+            (self.cluster.has_proposed_attributes && self.has_applied_own())
+                || self.applier.cluster.members().len() == 1
+        };
         // Peers take published URLs as proof that this member has stored the history marker.
         if !is_due || (self.is_published() && is_known()) || !self.has_durable_history() {
             return;
@@ -38,7 +41,9 @@ impl Node {
             member_attributes: Some(attributes),
         };
         if self.propose(Kind::MemberAttributes, &request.encode_to_vec()).is_ok() {
-            self.cluster.publish_retry_ms = self.now_ms + self.options.election_ms;
+            let Options { election_ms, patience_ms, .. } = self.options;
+            let retry_ms = if self.is_published() { patience_ms } else { election_ms };
+            self.cluster.publish_retry_ms = self.now_ms + retry_ms;
             self.cluster.has_proposed_attributes = true;
         }
     }

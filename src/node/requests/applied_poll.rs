@@ -28,6 +28,10 @@ struct Poll {
 }
 
 impl Node {
+    pub(in crate::node) fn has_applied_own(&self) -> bool {
+        self.requests.polls.has_applied_own
+    }
+
     /// Whether this leader has applied all entries that any member had applied when `read` was requested. Starts a poll if
     /// that is unknown.
     pub(crate) fn has_applied_all_known(&mut self, read: u64) -> bool {

@@ -364,6 +364,21 @@ fn restarted_member_corrects_its_record_in_the_list_of_another() {
 }
 
 #[test]
+fn restarted_member_publishes_again_if_its_proposal_is_lost() {
+    let mut net = Net::of(3);
+    let (leader, follower) = (net.leader(), net.follower());
+    net.run(3_000);
+    net.stop(follower);
+    net.cut.extend([(follower, leader)]);
+    net.start(follower);
+    net.run(20_000);
+    assert!(net.node(follower).is_ready() && !net.node(follower).has_applied_own());
+    net.heal();
+    net.run(10_000);
+    assert!(net.node(follower).has_applied_own());
+}
+
+#[test]
 fn proposal_sent_to_a_failed_leader_does_not_stay_pending() {
     let mut net = Net::of(3);
     let leader = net.leader();
