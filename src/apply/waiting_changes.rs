@@ -33,7 +33,7 @@ struct Attached {
 #[derive(Default)]
 pub struct WaitingChanges {
     granted: BTreeSet<i64>,
-    /// For each lease, by the user who attaches the keys. That is empty if its permissions may not be checked.
+    /// The keys that may be attached, by lease and by the user who puts them. The user is empty if no check is certain.
     attached: BTreeMap<i64, BTreeMap<String, Attached>>,
     /// The names of the users and the roles that may lose something.
     users: BTreeSet<Bytes>,

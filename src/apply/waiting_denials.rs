@@ -22,7 +22,7 @@ pub struct Denials {
     is_unsure: bool,
     /// The hashes of the single keys that earlier entries may put or delete.
     written: FxHashSet<u64>,
-    /// For each user, the key and the range end of a range around all that it may delete.
+    /// For each user, one range (key and range end) that contains all its waiting range deletions.
     deleted: BTreeMap<String, (Bytes, Bytes)>,
     /// For a lease and a user, a key of that lease which the user may not write.
     denied_keys: BTreeMap<(i64, String), Option<Vec<u8>>>,
@@ -31,7 +31,7 @@ pub struct Denials {
 impl Denials {
     pub fn begin_entry(&mut self, entry: &[u8], applier: &Applier) {
         self.is_unsure |= Omitted::of_entry(entry).0 != 0;
-        // An old revision would deny more, so it is safe to ignore.
+        // The entry's auth revision is ignored. That is safe, because an old one only causes more denials.
         let who = || Identity { user: envelope::user_of(entry), revision: u64::MAX };
         self.who = (applier.auth.is_enabled() && !self.is_unsure).then(who);
     }

@@ -71,7 +71,7 @@ struct Limits {
     /// Maximum number of buffered events, counting an event once for each watcher that receives it. Beyond this, some
     /// watchers' events are dropped from memory, and those watchers read them from the store later.
     pairs: usize,
-    /// A change that matches more watchers than this matches a crowd.
+    /// If one change matches more watchers than this, live delivery may make them unsynced to save time.
     crowd: usize,
     /// Maximum number of revisions in one response to an unsynced watcher (etcd: `watchBatchMaxRevs`).
     revisions: u32,

@@ -11,11 +11,11 @@ const RETRY_MS: u64 = 500;
 
 #[derive(Default)]
 pub(in crate::node) struct AppliedPolls {
-    /// Whether this process has applied a proposal of its own, and so all that the member had applied before its restart.
+    /// Whether this process has applied a proposal of its own, which follows all entries that were applied before the restart.
     pub has_applied_own: bool,
     open: Option<Poll>,
     retry_ms: u64,
-    /// The last read before the latest poll whose result this member has applied.
+    /// The reads up to this ID were requested before a poll whose highest index this member has applied.
     passed_read: u64,
 }
 

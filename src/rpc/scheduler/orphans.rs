@@ -8,7 +8,7 @@ use super::write_window::COST_PER_MS;
 use crate::rpc::Core;
 use crate::rpc::transport::connection::{Caller, Connections};
 
-/// An orphan counts as lost if no committed entry waits, and its age exceeds its cost by this time.
+/// An orphan counts as lost if no committed entry waits, and it is this much older than its estimated time to apply.
 const LOST_MS: u64 = 100;
 
 /// The caller and the time of each proposal, by its ID.
