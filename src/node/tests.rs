@@ -1,6 +1,7 @@
 //! Tests of a single member on disks that crash: acknowledged writes must survive at their revision. The submodules
 //! also test several members connected by a simulated network.
 
+mod attributes;
 mod catch_up;
 mod checksums;
 mod cluster;
