@@ -41,8 +41,8 @@ impl Node {
             member_attributes: Some(attributes),
         };
         if self.propose(Kind::MemberAttributes, &request.encode_to_vec()).is_ok() {
-            let Options { election_ms, patience_ms, .. } = self.options;
-            let retry_ms = if self.is_published() { patience_ms } else { election_ms };
+            let Options { election_ms, patience_ms: request_timeout_ms, .. } = self.options;
+            let retry_ms = if self.is_published() { request_timeout_ms } else { election_ms };
             self.cluster.publish_retry_ms = self.now_ms + retry_ms;
             self.cluster.has_proposed_attributes = true;
         }
