@@ -15,7 +15,7 @@ use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf, unescape};
 use super::merge_sort::Rows;
 use super::range::{KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
-use super::reader::{Entry, MessageLookup, Reader, extra_keys};
+use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyMeta, put_key_only};
 use super::residency_probe::ResidencyProbe;
 use super::revision::Revision;
@@ -211,12 +211,11 @@ impl LargeRange {
     fn measure_keys(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         let request = self.request.clone();
         let query = Query::of(&request, self.revision);
-        let mut scan = reader.scan_ahead(rest_of(&request, &self.next), self.revision);
-        let mut steps = 0;
+        let rest = rest_of(&request, &self.next);
+        let mut scan = reader.scan_ahead(rest, self.revision).limited(keys_max);
         while scan.next()? {
             self.seen += 1;
-            let entry = scan.entry()?;
-            steps += 1 + extra_keys(entry.prefix);
+            let (entry, mut steps) = (scan.entry()?, 0);
             if self.stage == Stage::Measuring
                 && query.filter.admits(&entry)
                 && !self.choose(reader, &query, &entry, &mut steps)?
@@ -231,12 +230,11 @@ impl LargeRange {
             if query.interval.end == End::Single {
                 return Ok(true);
             }
-            if steps >= keys_max {
-                self.next = key_after(entry.prefix);
-                return Ok(false);
-            }
+            scan.steps += steps;
         }
-        Ok(true)
+        let Some(rest) = scan.rest()? else { return Ok(true) };
+        self.next = rest;
+        Ok(false)
     }
 
     /// Adds a key to those that the response will return. The key has already passed the request's revision filters.
@@ -291,16 +289,18 @@ impl LargeRange {
         out: &mut Vec<u8>,
     ) -> Result<(), MvccError> {
         let query = Query { field: self.field, ..Query::of(&self.request, self.revision) };
-        let mut scan = reader.scan_ahead(rest_of(&self.request, &self.next), self.revision);
+        let rest = rest_of(&self.request, &self.next);
+        // Most keys may be filtered out or missing at this revision, so the bytes alone do not bound a step.
+        let mut scan = reader.scan_ahead(rest, self.revision).limited(KEYS_AT_ONCE_MAX);
         let messages = reader.messages_ahead();
-        let (mut looked_at, mut previous) = (0, 0);
+        let mut previous = 0;
         while self.written < self.chosen {
             if !scan.next()? {
-                return Err(MvccError::damaged("a pinned range has become shorter"));
+                let shorter = || MvccError::damaged("a pinned range has become shorter");
+                self.next = scan.rest()?.ok_or_else(shorter)?;
+                break;
             }
             let entry = scan.entry()?;
-            looked_at += 1 + extra_keys(entry.prefix);
-            self.steps += 1 + extra_keys(entry.prefix);
             if query.filter.admits(&entry) {
                 let main = entry.revision.main;
                 // Consecutive revisions are neighbours in the REV tree, and cost little to look up.
@@ -314,12 +314,12 @@ impl LargeRange {
                 }
                 self.written += 1;
             }
-            // The filters may reject most keys, so the bytes alone do not bound a step.
-            if out.len() >= end || looked_at >= KEYS_AT_ONCE_MAX {
+            if out.len() >= end {
                 self.next = key_after(entry.prefix);
-                return Ok(());
+                break;
             }
         }
+        self.steps += scan.steps;
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 //! steps.
 
 use super::error::MvccError;
-use super::reader::Reader;
+use super::reader::{Reader, extra_keys};
 use super::wire::{put_bytes, varint_len};
 
 #[derive(Debug)]
@@ -61,8 +61,8 @@ impl LeasedKeys {
         keys.go_to(&self.next);
         let mut seen = 0;
         while let Some(key) = keys.next()? {
-            seen += 1;
-            if !take(key) || seen == keys_max {
+            seen += 1 + extra_keys(key);
+            if !take(key) || seen >= keys_max {
                 self.next.clear();
                 self.next.extend_from_slice(key);
                 // The smallest key after this one.

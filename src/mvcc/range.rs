@@ -10,10 +10,12 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
+use bytes::Bytes;
+
 use super::batched_lookup::BatchedLookup;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
-use super::reader::{Entry, MessageLookup, Reader, extra_keys};
+use super::reader::{Entry, MessageLookup, Reader, Scan, extra_keys};
 use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
 use super::response::BYTES_AT_ONCE_MAX;
 use super::stored::Stored;
@@ -48,14 +50,6 @@ pub fn has_revision_filters(request: &RangeRequest) -> bool {
     Filter::of(request) != Filter::default()
 }
 
-/// Whether a range read must compute the exact `count` of its response, which includes the keys beyond the limit.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Counting {
-    Exact,
-    /// The caller does not need the exact `count`, so the number of keys scanned is returned in its place.
-    Seen,
-}
-
 impl<'a> Reader<'a> {
     /// Executes `request`, and appends the key-value pairs to `out` as the `kvs` of a `RangeResponse`.
     pub fn range(
@@ -63,7 +57,17 @@ impl<'a> Reader<'a> {
         request: &RangeRequest,
         out: &mut Vec<u8>,
     ) -> Result<RangeOutcome, MvccError> {
-        Ok(self.range_counting(request, Counting::Exact, usize::MAX, out)?.0)
+        let revision = self.resolve(request.revision)?;
+        let query = Query::of(request, revision);
+        if request.count_only {
+            return Ok(self.outcome(self.count_at(query.interval, revision)?, false, 0));
+        }
+        let found = self.find(request, &query, out)?;
+        let count = match found.seen {
+            Seen::All(count) => count,
+            Seen::AtLeast(_) => self.count_at(query.interval, revision)?,
+        };
+        Ok(self.outcome(count, found.more, found.written))
     }
 
     /// Executes `request` if that needs at most about `bytes_max` bytes and no long scan. Otherwise returns `None` and
@@ -80,7 +84,7 @@ impl<'a> Reader<'a> {
         Ok(result.map(|(outcome, _)| outcome))
     }
 
-    /// Executes `request`, and returns its outcome with the number of keys scanned. Returns `None` and leaves `out`
+    /// Executes `request`, and returns its outcome with the steps of its scan. Returns `None` and leaves `out`
     /// unchanged if the request needs more response bytes or scanned keys than `bounds` allows.
     pub(super) fn range_within(
         &self,
@@ -96,7 +100,6 @@ impl<'a> Reader<'a> {
             return Ok(count.map(|count| (self.outcome(count, false, 0), 0)));
         }
         let found = self.find(request, &query, out)?;
-        let (Seen::All(looked_at) | Seen::AtLeast(looked_at)) = found.seen;
         let count = match found.seen {
             _ if found.over_budget => None,
             Seen::All(count) => Some(count),
@@ -118,7 +121,7 @@ impl<'a> Reader<'a> {
             }
             Some(_) => {}
         }
-        Ok(count.map(|count| (self.outcome(count, found.more, found.written), looked_at)))
+        Ok(count.map(|count| (self.outcome(count, found.more, found.written), found.steps)))
     }
 
     /// Caches the `count` for the next page of a paginated range request. That page will start at the key `next`, and
@@ -155,33 +158,32 @@ impl<'a> Reader<'a> {
     ) -> Result<Found, MvccError> {
         match Sort::of(request) {
             _ if query.interval.end == End::Single => self.single(query, out),
+            // Even the first key may be long.
+            _ if query.bounds.keys == 0 => Ok(Found::over_budget()),
             None => self.in_key_order(query, out),
             Some(sort) => self.sorted(query, sort, out),
         }
     }
 
-    /// Like [`Reader::range`], but also returns the offset in `out` at which the last key-value pair starts. A range
-    /// in key order ends early, with `more`, rather than exceed `page_bytes` with a second key.
-    pub(super) fn range_counting(
+    /// Reads a part of a range in key order, and returns the key at which the rest begins, if there may be any. The part ends
+    /// at the limit, rather than exceed `page_bytes` with a second key, or after many keys that it leaves out. Its `count`
+    /// covers only the scanned keys.
+    pub(super) fn page(
         &self,
         request: &RangeRequest,
-        counting: Counting,
         page_bytes: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(RangeOutcome, usize), MvccError> {
-        let revision = self.resolve(request.revision)?;
-        let query = Query { page_bytes, ..Query::of(request, revision) };
-        if request.count_only {
-            let count = self.count_at(query.interval, revision)?;
-            return Ok((self.outcome(count, false, 0), out.len()));
+    ) -> Result<(RangeOutcome, Option<Bytes>), MvccError> {
+        let query = Query { page_bytes, ..Query::of(request, self.resolve(request.revision)?) };
+        let mut found = self.find(request, &query, out)?;
+        if found.more {
+            let last = written_key(out.get(found.last..).unwrap_or_default());
+            let last = last.ok_or_else(|| MvccError::damaged("a stored message has no key"))?;
+            // Appending a zero byte gives the immediate successor in byte order.
+            found.rest = Some([last, b"\0"].concat().into());
         }
-        let found = self.find(request, &query, out)?;
-        let count = match found.seen {
-            Seen::All(count) => count,
-            Seen::AtLeast(count) if counting == Counting::Seen => count,
-            Seen::AtLeast(_) => self.count_at(query.interval, revision)?,
-        };
-        Ok((self.outcome(count, found.more, found.written), found.last))
+        let (Seen::All(count) | Seen::AtLeast(count)) = found.seen;
+        Ok((self.outcome(count, found.more, found.written), found.rest))
     }
 
     /// Appends all current key-value pairs in `interval` as protobuf field `field`. If that would exceed `bounds`,
@@ -231,28 +233,28 @@ impl<'a> Reader<'a> {
                 return Ok(Found::over_budget());
             }
         }
-        Ok(Found { seen: Seen::All(1), more: false, written, last, over_budget: false })
+        Ok(Found { seen: Seen::All(1), written, steps: 1, ..Found::none(last) })
+    }
+
+    fn scan_for(&self, query: &Query<'_>) -> Scan<'a> {
+        // The key after the last one tells whether there are more.
+        let steps = if query.is_page() { KEYS_AT_ONCE_MAX } else { query.bounds.keys };
+        self.scan(query.interval, query.revision).limited(steps.saturating_add(1))
     }
 
     fn in_key_order(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<Found, MvccError> {
-        let mut scan = self.scan(query.interval, query.revision);
+        let mut scan = self.scan_for(query);
         let mut batch = BatchedLookup::new(self.messages(), out);
         let start = out.len();
         let (mut seen, mut written, mut more, mut bytes) = (0, 0, false, 0_usize);
-        let mut steps = 0;
         while scan.next()? {
             seen += 1;
             let entry = scan.entry()?;
-            steps += 1 + extra_keys(entry.prefix);
             if !query.filter.admits(&entry) {
-                // Rejected keys write nothing, but still take time.
-                if steps > query.bounds.keys {
-                    return Ok(Found::over_budget());
-                }
                 continue;
             }
             // Stop only at a key beyond the limit that passed the filters, because only that justifies `more`.
-            if query.page_bytes != usize::MAX {
+            if query.is_page() {
                 bytes = bytes.saturating_add(query.written_len(&entry));
             }
             if written == query.limit || (bytes > query.page_bytes && written > 0) {
@@ -269,9 +271,17 @@ impl<'a> Reader<'a> {
                 out.reserve(expected.min(BYTES_AT_ONCE_MAX).min(query.page_bytes));
             }
             written += 1;
-            if out.len() - start > query.bounds.bytes || seen > query.bounds.keys {
+            if out.len() - start > query.bounds.bytes {
                 return Ok(Found::over_budget());
             }
+            // The bytes of a page limit the keys that it returns.
+            if query.is_page() {
+                let steps = 1 + extra_keys(entry.prefix);
+                scan.steps = scan.steps.saturating_sub(steps);
+            }
+        }
+        if scan.is_paused() && !query.is_page() {
+            return Ok(Found::over_budget());
         }
         let last = batch.flush(query, out)?;
         // The checks in the loop have not seen the bytes of the last batch.
@@ -279,26 +289,28 @@ impl<'a> Reader<'a> {
             return Ok(Found::over_budget());
         }
         let seen = if more { Seen::AtLeast(seen) } else { Seen::All(seen) };
-        Ok(Found { seen, more, written, last, over_budget: false })
+        let (steps, rest) = (scan.steps, scan.rest()?);
+        Ok(Found { seen, more, written, last, steps, rest, over_budget: false })
     }
 
     fn sorted(&self, query: &Query<'_>, sort: Sort, out: &mut Vec<u8>) -> Result<Found, MvccError> {
         let mut rows = Vec::new();
-        let mut scan = self.scan(query.interval, query.revision);
+        let mut scan = self.scan_for(query);
         let messages = self.messages();
-        let (mut fetched, mut long, mut compared_bytes) = (0, 0, 0);
+        let (mut fetched, mut compared_bytes) = (0, 0);
         while scan.next()? {
             let entry = scan.entry()?;
             fetched += 1;
-            long += extra_keys(entry.prefix);
             if query.filter.admits(&entry) {
                 rows.push(Row::new(&messages, &entry, sort)?);
                 compared_bytes += if sort.by_value() { entry.meta.value_len } else { 0 };
             }
-            if fetched + long > query.bounds.keys || compared_bytes > query.bounds.compared_bytes()
-            {
+            if compared_bytes > query.bounds.compared_bytes() {
                 return Ok(Found::over_budget());
             }
+        }
+        if scan.is_paused() {
+            return Ok(Found::over_budget());
         }
         let comparisons = u64::from(rows.len().max(1).ilog2());
         let round = rows.len() as u64 * COMPARISON_COST + compared_bytes / cost::BYTES_PER_UNIT;
@@ -318,7 +330,7 @@ impl<'a> Reader<'a> {
             }
         }
         let (seen, written) = (Seen::All(fetched), rows.len() as u64);
-        Ok(Found { seen, more, written, last, over_budget: false })
+        Ok(Found { seen, more, written, steps: scan.steps, ..Found::none(last) })
     }
 }
 
@@ -385,6 +397,10 @@ impl<'r> Query<'r> {
             bounds: UNBOUNDED,
             page_bytes: usize::MAX,
         }
+    }
+
+    fn is_page(&self) -> bool {
+        self.page_bytes != usize::MAX
     }
 
     /// Whether one value alone exceeds the bounds. Copying it would be wasted.
@@ -459,13 +475,17 @@ struct Found {
     written: u64,
     /// Offset in the output at which the last key-value pair starts.
     last: usize,
+    steps: u64,
+    /// The key at which the scan for a page has paused.
+    rest: Option<Bytes>,
     /// True if the read was abandoned because it exceeded its limit on response bytes or scanned keys.
     over_budget: bool,
 }
 
 impl Found {
     fn none(at: usize) -> Found {
-        Found { seen: Seen::All(0), more: false, written: 0, last: at, over_budget: false }
+        let (seen, rest) = (Seen::All(0), None);
+        Found { seen, more: false, written: 0, last: at, steps: 0, rest, over_budget: false }
     }
 
     fn over_budget() -> Found {

@@ -7,16 +7,13 @@
 //!
 //! Unlike etcd, ringd also ends a chunk by its size. Otherwise large values after many small ones could make it gigabytes.
 
-use bytes::BytesMut;
-
 use super::error::MvccError;
 use super::keys::Interval;
 use super::large_range::LargeRange;
-use super::range::{Counting, KEYS_AT_ONCE_MAX, RangeOutcome};
+use super::range::{KEYS_AT_ONCE_MAX, RangeOutcome};
 use super::reader::Reader;
-use super::record::key_of;
 use super::residency_probe::ResidencyProbe;
-use super::wire::{take_bytes, varint_len};
+use super::wire::varint_len;
 use crate::proto::etcdserverpb::RangeRequest;
 
 /// Maximum number of keys in the first message of a RangeStream. Same as etcd's `initialStreamChunkLimit`.
@@ -47,7 +44,7 @@ pub struct RangeStream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chunk {
     More,
-    /// No message yet: keys are still being counted, and the next call continues.
+    /// No message yet: keys are still being counted or skipped, and the next call continues.
     Counting,
     /// The last message, with its header revision, `more` and `count`.
     Last {
@@ -100,17 +97,19 @@ impl RangeStream {
         let start = out.len();
         let bytes = self.chunk_size_bytes.max(CHUNK_BYTES_MIN).saturating_mul(CHUNK_FACTOR_MAX);
         let bytes = bytes.min(self.bytes_max);
-        let (outcome, last_kv) =
-            reader.range_counting(&self.request, Counting::Seen, bytes, out)?;
+        let (outcome, rest) = reader.page(&self.request, bytes, out)?;
         // Later chunks must read the same revision, although the store changes in between.
         if self.request.revision <= 0 {
             self.request.revision = revision;
         }
         self.written += outcome.written;
-        if !outcome.more {
+        let Some(rest) = rest else {
             return Ok(Chunk::Last { revision, more: false, count: self.written });
+        };
+        self.request.key = rest;
+        if outcome.written == 0 {
+            return Ok(Chunk::Counting);
         }
-        self.continue_after(&out[last_kv..])?;
         // The client's limit has cut the range short, but the last message must count the remaining keys too.
         if self.written == self.limit {
             return Ok(self.count(reader, revision)?.unwrap_or(Chunk::More));
@@ -136,8 +135,8 @@ impl RangeStream {
                 reader.count_within(rest, at, KEYS_AT_ONCE_MAX)?.map(|count| count as i64)
             }
         };
-        let more = !self.request.count_only;
         if let Some(rest) = rest {
+            let more = rest > 0 && !self.request.count_only;
             return Ok(Some(Chunk::Last { revision, more, count: self.written + rest }));
         }
         if self.counting.is_none() {
@@ -147,18 +146,6 @@ impl RangeStream {
             self.counting = Some(LargeRange::new(&request, reader)?);
         }
         Ok(None)
-    }
-
-    fn continue_after(&mut self, last_kv: &[u8]) -> Result<(), MvccError> {
-        let key = field_of(last_kv)
-            .and_then(key_of)
-            .ok_or_else(|| MvccError::damaged("a stored message has no key"))?;
-        let mut next_key = BytesMut::with_capacity(key.len() + 1);
-        next_key.extend_from_slice(key);
-        // Appending a zero byte gives the immediate successor in byte order.
-        next_key.extend_from_slice(&[0]);
-        self.request.key = next_key.freeze();
-        Ok(())
     }
 
     fn adjust(&mut self, keys: i64, size_bytes: usize) {
@@ -172,12 +159,6 @@ impl RangeStream {
         // A limit of 0 would mean no limit.
         self.request.limit = keys.max(1).min(self.limit - self.written);
     }
-}
-
-/// The content of the length-delimited protobuf field at the start of `bytes`.
-fn field_of(bytes: &[u8]) -> Option<&[u8]> {
-    let mut rest = bytes.get(1..)?;
-    take_bytes(&mut rest)
 }
 
 /// Returns the length in bytes that etcd would compute for one RangeStream message. As in etcd, this length decides how

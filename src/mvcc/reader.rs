@@ -3,10 +3,12 @@
 //! A reader is only a view and a few numbers. It takes no locks and keeps no state. A resumable read keeps just a key
 //! and a revision between its steps.
 
+use bytes::Bytes;
+
 use super::changes::Change;
 use super::error::MvccError;
 use super::keys::{
-    Interval, KEY, KeyBuf, LEASE_KEYS, LeaseKey, REV, key_of_lease, lease_key, split,
+    Interval, KEY, KeyBuf, LEASE_KEYS, LeaseKey, REV, key_of_lease, lease_key, split, unescape,
 };
 use super::pagination::PageCounts;
 use super::record::{KeyMeta, Record};
@@ -303,16 +305,52 @@ pub(super) struct Scan<'a> {
     started: bool,
     /// The user key whose remaining versions the cursor is skipping to reach the next key.
     group: KeyBuf,
+    /// The work so far: one for each key, whether it exists at the revision or not, and its [`extra_keys`].
+    pub steps: u64,
+    steps_max: u64,
+    is_paused: bool,
 }
 
 impl<'a> Scan<'a> {
     fn new(view: View<'a>, interval: Interval<'_>, at: Option<Revision>) -> Scan<'a> {
         let (start, end) = interval.bounds();
         let cursor = view.cursor(KEY);
-        Scan { cursor, at, start, end, started: false, group: KeyBuf::empty() }
+        let (group, steps_max) = (KeyBuf::empty(), u64::MAX);
+        Scan {
+            cursor,
+            at,
+            start,
+            end,
+            started: false,
+            group,
+            steps: 0,
+            steps_max,
+            is_paused: false,
+        }
     }
 
-    /// Moves to the next key; false after the last.
+    /// Makes the scan pause after about `steps_max` steps. It always gets past one key.
+    pub fn limited(mut self, steps_max: u64) -> Scan<'a> {
+        self.steps_max = steps_max.max(1);
+        self
+    }
+
+    /// Whether [`Scan::next`] has returned false although keys are left.
+    pub fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// The user key at which a paused scan continues.
+    pub fn rest(&self) -> Result<Option<Bytes>, MvccError> {
+        if !self.is_paused {
+            return Ok(None);
+        }
+        let mut key = Vec::new();
+        unescape(split_key(&self.cursor)?.0, |chunk| key.extend_from_slice(chunk));
+        Ok(Some(key.into()))
+    }
+
+    /// Moves to the next key. Returns false after the last, or if the scan pauses.
     pub fn next(&mut self) -> Result<bool, MvccError> {
         match self.at {
             None => self.next_current(),
@@ -324,8 +362,16 @@ impl<'a> Scan<'a> {
         entry(&self.cursor)
     }
 
-    fn within(&self) -> bool {
-        self.end.as_ref().is_none_or(|end| self.cursor.key() < end.prefix())
+    /// Whether the scan may examine the key that the cursor has just reached.
+    #[inline]
+    fn enter_key(&mut self) -> bool {
+        let key = self.cursor.key();
+        if self.end.as_ref().is_some_and(|end| key >= end.prefix()) {
+            return false;
+        }
+        self.is_paused = self.steps >= self.steps_max;
+        self.steps += 1 + extra_keys(key);
+        !self.is_paused
     }
 
     /// Moves to the next key that exists at the current revision; false after the last. The B-tree flags exactly the
@@ -337,7 +383,7 @@ impl<'a> Scan<'a> {
             self.started = true;
             self.cursor.seek_counted(self.start.prefix())?
         };
-        Ok(found && self.within())
+        Ok(found && self.enter_key())
     }
 
     fn next_at(&mut self, at: Revision) -> Result<bool, MvccError> {
@@ -347,27 +393,36 @@ impl<'a> Scan<'a> {
             self.started = true;
             self.cursor.seek(self.start.prefix())?
         };
-        let mut newer = 0;
-        while found && self.within() {
+        while found && self.enter_key() {
             let (prefix, revision) = split_key(&self.cursor)?;
             if revision > at {
-                newer += 1;
-                found = if newer <= STEPS_MAX {
-                    self.cursor.next()?
-                } else {
-                    newer = 0;
-                    self.group.set_prefix(prefix);
-                    self.cursor.seek_forward(self.group.version(at))?
-                };
-            } else if self.entry()?.meta.tombstone {
-                // The key was deleted at this revision. Its older versions must not show through.
-                newer = 0;
-                found = self.leave_key()?;
-            } else {
+                self.group.set_prefix(prefix);
+                found = self.skip_newer(at)?;
+                if !found || !self.cursor.key().starts_with(self.group.prefix()) {
+                    continue;
+                }
+            }
+            if !self.entry()?.meta.tombstone {
+                return Ok(true);
+            }
+            // The key was deleted at this revision. Its older versions must not show through.
+            found = self.leave_key()?;
+        }
+        Ok(false)
+    }
+
+    /// Moves past the versions of `group` that are newer than `at`.
+    fn skip_newer(&mut self, at: Revision) -> Result<bool, MvccError> {
+        for _ in 0..STEPS_MAX {
+            if !self.cursor.next()? {
+                return Ok(false);
+            }
+            let (prefix, revision) = split_key(&self.cursor)?;
+            if revision <= at || prefix != self.group.prefix() {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(self.cursor.seek_forward(self.group.version(at))?)
     }
 
     /// Moves past all versions of the cursor's current key.

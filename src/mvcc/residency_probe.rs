@@ -5,7 +5,7 @@ use super::compression;
 use super::error::MvccError;
 use super::keys::{BASES, End, Interval, KeyBuf};
 use super::merge_sort::Row;
-use super::reader::{MessageLookup, Reader, extra_keys};
+use super::reader::{MessageLookup, Reader};
 use super::revision::{REVISION_LEN, Revision};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -140,16 +140,17 @@ impl<'a> ResidencyProbe<'a> {
             }
             return Ok(());
         }
-        let mut scan = self.reader.scan(interval, revision);
+        let steps_max = self.keys_max.saturating_add(1).saturating_sub(self.keys);
+        let mut scan = self.reader.scan(interval, revision).limited(steps_max);
         let mut left = if limit > 0 { limit } else { i64::MAX };
         while left > 0 && self.has_budget() && scan.next()? {
             let entry = scan.entry()?;
             left -= 1;
-            self.keys += 1 + extra_keys(entry.prefix);
             if values {
                 self.value(&messages, entry.revision, entry.meta.value_len);
             }
         }
+        self.keys += scan.steps;
         Ok(())
     }
 }

@@ -10,3 +10,4 @@ mod index;
 mod model;
 mod overlap;
 mod random;
+mod skipped_keys;
