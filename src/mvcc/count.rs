@@ -58,6 +58,27 @@ impl Reader<'_> {
         self.count_undoing(interval, at, now, steps_max)
     }
 
+    /// About the most bytes that long keys can have among the `count` current keys of `interval`. Looks at the keys for at
+    /// most `steps`, and only if the store has had a long one.
+    pub(crate) fn long_key_bytes(
+        &self,
+        interval: Interval<'_>,
+        count: u64,
+        steps: &mut u64,
+    ) -> u64 {
+        let most = count.saturating_mul(self.view.longest_key()).min(self.view.bytes(KEY));
+        if most == 0 || count > *steps {
+            return most;
+        }
+        let mut scan = self.scan(interval, self.revisions.current).limited(*steps);
+        let mut bytes = 0;
+        while let Ok(true) = scan.next() {
+            bytes += scan.entry().map_or(0, |it| it.prefix.len() as u64);
+        }
+        *steps = steps.saturating_sub(scan.steps);
+        if scan.is_paused() { most } else { bytes }
+    }
+
     fn count_now(&self, interval: Interval<'_>) -> Result<u64, MvccError> {
         let below = |key: &[u8]| self.view.rank(KEY, KeyBuf::of(key).prefix());
         let end = match interval.end {

@@ -11,11 +11,11 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use crate::store::Store;
 
-/// The weight of a request that names one key is 1. Keys in a range weigh more, because they may be of any length.
+/// The weight of a request that names one key is 1. Keys in a range weigh more, because they may fill half a page.
 const DELETED_KEY_WEIGHT: u64 = 4;
 /// A put with `ignore_value` copies a value of any size.
 const KEPT_VALUE_WEIGHT: u64 = 128;
-/// A put also weighs 1 for each this many bytes.
+/// A value, or a key that is longer still, also weighs 1 for each this many bytes.
 const BYTES_PER_WEIGHT: u64 = 2 << 10;
 
 /// A request that may change many keys.
@@ -31,16 +31,17 @@ impl Write<'_> {
     /// Estimates the work without doing it. The count may stop at `weight_max`.
     pub fn weight(self, reader: &Reader<'_>, weight_max: u64) -> Result<u64, MvccError> {
         let mut weight = 0;
+        let key_weight = DELETED_KEY_WEIGHT + reader.view().longest_key() / BYTES_PER_WEIGHT;
         match self {
             Write::Delete(delete) if delete.range_end.is_empty() => weight = 1,
             Write::Delete(delete) => {
                 let keys = reader.count(Interval::new(&delete.key, &delete.range_end), 0)?;
-                weight = 1 + keys * DELETED_KEY_WEIGHT;
+                weight = 1 + keys * key_weight;
             }
             Write::Revoke(lease) => {
                 let mut keys = reader.keys_of_lease(lease);
                 while weight < weight_max && keys.next()?.is_some() {
-                    weight += DELETED_KEY_WEIGHT;
+                    weight += key_weight;
                 }
             }
             Write::Txn(txn) => {

@@ -20,6 +20,10 @@ impl Pages {
     pub(super) fn charge(&self, cost: u64) {
         self.cost.set(self.cost.get() + cost);
     }
+
+    pub(super) fn note_long_key(&self, key: &[u8]) {
+        self.longest_key.set(self.longest_key.get().max(key.len() as u64));
+    }
 }
 
 impl View<'_> {
@@ -27,6 +31,11 @@ impl View<'_> {
     #[inline]
     pub(crate) fn charge(self, cost: u64) {
         self.pages.charge(cost);
+    }
+
+    /// The length of the longest key that this thread has read or written, if that is too long for a node; otherwise 0.
+    pub(crate) fn longest_key(self) -> u64 {
+        self.pages.longest_key.get()
     }
 
     /// Like [`Store::cost`]. A view of a read guard has its own count.
@@ -50,5 +59,6 @@ impl Store {
     /// Continues the count of the store that this one replaces.
     pub(crate) fn take_cost(&self, former: &Store) {
         self.pages.cost.set(former.cost());
+        self.pages.longest_key.set(former.pages.longest_key.get());
     }
 }

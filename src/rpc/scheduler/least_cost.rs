@@ -21,6 +21,10 @@ use crate::store::cost::ENTRY;
 const DELETED_KEY_COST: u64 = 500;
 const COMPARED_VALUE_COST: u64 = 1_000;
 const KEPT_BYTE_COST: u64 = 2;
+/// Reading this many bytes of a long key costs 1.
+const KEY_BYTES_PER_COST: u64 = 4;
+/// This many keys are examined for their length.
+const EXAMINED_KEYS: u64 = 2_000;
 /// The compares are tried for about this many keys.
 const TRIED_KEYS: u64 = 500;
 /// This many ranges and values are looked up. Each further one has an unknown cost.
@@ -32,6 +36,7 @@ const COST_MAX: u64 = 1_000_000_000;
 struct Estimator<'r> {
     reader: Reader<'r>,
     steps: u64,
+    keys_left: u64,
     lookups: u32,
 }
 
@@ -39,7 +44,8 @@ impl Estimator<'_> {
     fn of(applier: &Applier, request: &Request) -> u64 {
         let reader = applier.mvcc.reader(applier.store.view());
         let before = applier.store.cost();
-        let rest = Estimator { reader, steps: TRIED_KEYS, lookups: 0 }.request(request);
+        let rest = Estimator { reader, steps: TRIED_KEYS, keys_left: EXAMINED_KEYS, lookups: 0 }
+            .request(request);
         rest.saturating_add(applier.store.cost() - before)
     }
 
@@ -80,7 +86,14 @@ impl Estimator<'_> {
     }
 
     fn range(&mut self, interval: Interval<'_>, key_cost: u64) -> u64 {
-        self.look_up(|reader| reader.count(interval, 0).unwrap_or(0) * key_cost)
+        let mut keys_left = self.keys_left;
+        let cost = self.look_up(|reader| {
+            let count = reader.count(interval, 0).unwrap_or(0);
+            let bytes = reader.long_key_bytes(interval, count, &mut keys_left);
+            count * key_cost + bytes / KEY_BYTES_PER_COST
+        });
+        self.keys_left = keys_left;
+        cost
     }
 
     fn look_up(&mut self, cost: impl FnOnce(&Reader<'_>) -> u64) -> u64 {

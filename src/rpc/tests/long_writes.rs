@@ -1,6 +1,6 @@
 //! Writes that take long to apply must enter the log one by one, because no other write can pass them.
 
-use super::flood::{Flood, PUT, TXN, op, put};
+use super::flood::{DELETE, Flood, PUT, TXN, op, put};
 use crate::apply::Slices;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -125,4 +125,26 @@ fn ranges_over_many_long_keys_are_not_read_at_once() {
             assert_eq!(reply.unwrap().is_some(), is_at_once, "{keys} keys, {ranges} ranges");
         }
     }
+}
+
+#[test]
+fn compares_of_long_keys_enter_the_log_one_by_one_also_behind_short_keys() {
+    let mut flood = with_long_keys(10);
+    (0..600).for_each(|n| flood.call(0, PUT, &put(&format!("key/!{n}"), Vec::new())));
+    flood.finish();
+    for (key, proposed) in [("key/z", 20), ("key/", 1)] {
+        flood.time(0, TXN, &comparing("key/z", 1));
+        (0..20).for_each(|_| flood.call(0, TXN, &comparing(key, 20)));
+        assert_eq!(flood.fixture.server.core.proposals.len(), proposed);
+        flood.finish();
+    }
+}
+
+#[test]
+fn deletion_of_a_few_long_keys_runs_in_slices() {
+    let mut flood = with_long_keys(30);
+    let (key, range_end) = ("key/".into(), "key0".into());
+    flood.call(0, DELETE, &DeleteRangeRequest { key, range_end, prev_kv: false });
+    flood.expect_turns_until(|it| it.fixture.server.node().applier.store.is_suspended());
+    flood.finish();
 }
