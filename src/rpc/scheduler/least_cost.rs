@@ -1,6 +1,7 @@
 //! Estimates the cost of a write from the keys that it will visit. Earlier writes of its client say little about that.
 //!
-//! The compares of a transaction are tried first, because most end at their first key, and rule out one branch.
+//! The compares of a transaction are tried first, because most end at their first key, and rule out one branch. Earlier
+//! entries may still change their result, so the worst case counts a little too.
 
 use bytes::Bytes;
 
@@ -10,7 +11,7 @@ use crate::mvcc::{Interval, Reader};
 use crate::node::PageWait;
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, RequestOp};
+use crate::proto::etcdserverpb::{Compare, LeaseRevokeRequest, RequestOp, TxnRequest};
 use crate::rpc::encode::decode;
 use crate::rpc::method::Method;
 use crate::rpc::services::kv::decode::txn_of;
@@ -29,8 +30,15 @@ const EXAMINED_KEYS: u64 = 2_000;
 const TRIED_KEYS: u64 = 500;
 /// This many ranges and values are looked up. Each further one has an unknown cost.
 const LOOKUPS_MAX: u32 = 256;
+/// The worst case counts with this fraction. So a full write window takes about two seconds at worst.
+const WORST_CASE_SHARE: u64 = 256;
 /// An entry that is lost holds up the other writes for as long as its estimate. So that is a second at most.
 const COST_MAX: u64 = 1_000_000_000;
+
+enum Write {
+    Keys(Request),
+    Revoke(i64),
+}
 
 /// Damage counts as no cost. It is reported when the entry is applied.
 struct Estimator<'r> {
@@ -40,40 +48,75 @@ struct Estimator<'r> {
     lookups: u32,
 }
 
+/// The cost in the applied state, and the highest one for any result of the compares.
+#[derive(Clone, Copy, Default)]
+struct Cost {
+    now: u64,
+    worst: u64,
+}
+
 impl Estimator<'_> {
-    fn of(applier: &Applier, request: &Request) -> u64 {
+    fn of(applier: &Applier, write: &Write) -> u64 {
         let reader = applier.mvcc.reader(applier.store.view());
         let before = applier.store.cost();
-        let rest = Estimator { reader, steps: TRIED_KEYS, keys_left: EXAMINED_KEYS, lookups: 0 }
-            .request(request);
+        let mut estimator =
+            Estimator { reader, steps: TRIED_KEYS, keys_left: EXAMINED_KEYS, lookups: 0 };
+        let rest = match write {
+            Write::Keys(request) => {
+                let Cost { now, worst } = estimator.request(request);
+                now.max(worst / WORST_CASE_SHARE)
+            }
+            Write::Revoke(lease) => estimator.revocation(*lease),
+        };
         rest.saturating_add(applier.store.cost() - before)
     }
 
-    fn request(&mut self, request: &Request) -> u64 {
-        match request {
+    /// No tree counts the keys of a lease, so one with many fills the write window.
+    fn revocation(&self, lease: i64) -> u64 {
+        let (mut keys, mut cost) = (self.reader.keys_of_lease(lease), 0);
+        while let Ok(Some(key)) = keys.next() {
+            cost += DELETED_KEY_COST + key.len() as u64;
+            if cost > EXAMINED_KEYS * DELETED_KEY_COST {
+                return limits::WRITE_WINDOW_COST;
+            }
+        }
+        cost
+    }
+
+    fn request(&mut self, request: &Request) -> Cost {
+        let cost = match request {
             Request::RequestPut(put) if put.ignore_value => {
                 self.look_up(|reader| reader.value_len(&put.key).unwrap_or(0) * KEPT_BYTE_COST)
             }
             Request::RequestDeleteRange(delete) if !delete.range_end.is_empty() => {
                 self.range(Interval::new(&delete.key, &delete.range_end), DELETED_KEY_COST)
             }
-            Request::RequestTxn(txn) => {
-                match self.reader.all_hold_within(&txn.compare, &mut self.steps).ok().flatten() {
-                    Some(true) => self.branch(&txn.success),
-                    Some(false) => self.branch(&txn.failure),
-                    None => {
-                        let compares: u64 = txn.compare.iter().map(|it| self.compare(it)).sum();
-                        compares + self.branch(&txn.success).max(self.branch(&txn.failure))
-                    }
-                }
-            }
+            Request::RequestTxn(txn) => return self.txn(txn),
             // Long reads are served after the entry.
             _ => 0,
-        }
+        };
+        Cost { now: cost, worst: cost }
     }
 
-    fn branch(&mut self, operations: &[RequestOp]) -> u64 {
-        operations.iter().filter_map(|it| it.request.as_ref()).map(|it| self.request(it)).sum()
+    fn txn(&mut self, txn: &TxnRequest) -> Cost {
+        let holds = self.reader.all_hold_within(&txn.compare, &mut self.steps).ok().flatten();
+        // The branch that would run gets the lookups first.
+        let (first, second) = match holds {
+            Some(false) => (&txn.failure, &txn.success),
+            _ => (&txn.success, &txn.failure),
+        };
+        let first = self.branch(first);
+        let compares: u64 = txn.compare.iter().map(|it| self.compare(it)).sum();
+        let second = self.branch(second);
+        let now = if holds.is_some() { first.now } else { compares + first.now.max(second.now) };
+        Cost { now, worst: compares + first.worst.max(second.worst) }
+    }
+
+    fn branch(&mut self, operations: &[RequestOp]) -> Cost {
+        let costs =
+            operations.iter().filter_map(|it| it.request.as_ref()).map(|it| self.request(it));
+        let add = |a: Cost, b: Cost| Cost { now: a.now + b.now, worst: a.worst + b.worst };
+        costs.fold(Cost::default(), add)
     }
 
     fn compare(&mut self, compare: &Compare) -> u64 {
@@ -103,18 +146,24 @@ impl Estimator<'_> {
 }
 
 impl Core {
-    /// The cost of a valid Put, DeleteRange or Txn with this many unbounded `parts`, in the applied state.
+    /// The cost of a LeaseRevoke, or a valid Put, DeleteRange or Txn, with this many unbounded `parts`, in the applied state.
     pub(super) fn least_cost(&mut self, method: Method, message: &Bytes, parts: u16) -> u64 {
-        let request = match method {
-            Method::Put => decode(message.clone()).map(Request::RequestPut),
-            Method::DeleteRange => decode(message.clone()).map(Request::RequestDeleteRange),
-            _ => txn_of(message.clone()).map(Request::RequestTxn),
+        let message = message.clone();
+        let write = match method {
+            Method::LeaseRevoke => {
+                decode(message).map(|it: LeaseRevokeRequest| Write::Revoke(it.id))
+            }
+            Method::Put => decode(message).map(Request::RequestPut).map(Write::Keys),
+            Method::DeleteRange => {
+                decode(message).map(Request::RequestDeleteRange).map(Write::Keys)
+            }
+            _ => txn_of(message).map(Request::RequestTxn).map(Write::Keys),
         };
-        let Ok(request) = request else { return 0 };
-        let probe = |applier: &Applier| _ = Estimator::of(applier, &request);
+        let Ok(write) = write else { return 0 };
+        let probe = |applier: &Applier| _ = Estimator::of(applier, &write);
         match self.node.waits_for_pages(&mut PageWait::default(), probe) {
             true => (limits::UNKNOWN_WRITE_COST * u64::from(parts)).min(APPLIED_COST_MAX),
-            false => Estimator::of(&self.node.applier, &request).min(COST_MAX),
+            false => Estimator::of(&self.node.applier, &write).min(COST_MAX),
         }
     }
 }

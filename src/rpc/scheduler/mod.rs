@@ -334,10 +334,12 @@ impl Core {
             let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
             caller.cost = caller.cost.max(least);
         }
-        if let Some(decoded) =
-            decoded.as_ref().filter(|it| it.unbounded_parts > 0 && it.request.is_ok())
-        {
-            let least = self.least_cost(caller.method, &message, decoded.unbounded_parts);
+        let parts = match &decoded {
+            Some(decoded) if decoded.request.is_ok() => decoded.unbounded_parts,
+            _ => u16::from(caller.method == Method::LeaseRevoke),
+        };
+        if parts > 0 {
+            let least = self.least_cost(caller.method, &message, parts);
             caller.cost = caller.cost.max(least as u32);
         }
         if class != Class::Write {

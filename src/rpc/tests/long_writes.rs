@@ -1,11 +1,12 @@
 //! Writes that take long to apply must enter the log one by one, because no other write can pass them.
 
-use super::flood::{DELETE, Flood, PUT, TXN, op, put};
+use super::flood::{DELETE, Flood, GRANT, PUT, REVOKE, TXN, op, put};
 use crate::apply::Slices;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    TxnRequest,
 };
 
 /// A transaction that compares the version of all keys from `key` to `key0` this many `times`.
@@ -147,4 +148,35 @@ fn deletion_of_a_few_long_keys_runs_in_slices() {
     flood.call(0, DELETE, &DeleteRangeRequest { key, range_end, prev_kv: false });
     flood.expect_turns_until(|it| it.fixture.server.node().applier.store.is_suspended());
     flood.finish();
+}
+
+#[test]
+fn guard_that_an_earlier_entry_changes_lets_in_only_seconds_of_work() {
+    let mut flood = Flood::new(1);
+    flood.fill(20_000, 0);
+    flood.time(0, TXN, &comparing("key/z", 1));
+    // Once the guard exists, each takes an estimated 152 ms.
+    let mut txn = comparing("key/", 127);
+    txn.compare.insert(0, Compare { key: "guard".into(), result: 1, ..Default::default() });
+    flood.call(0, PUT, &put("guard", Vec::new()));
+    (0..200).for_each(|_| flood.call(0, TXN, &txn));
+    let proposed = flood.fixture.server.core.proposals.len();
+    assert!((2..=2_500 / 152).contains(&proposed), "{proposed}");
+}
+
+#[test]
+fn revocations_count_with_the_keys_of_their_leases() {
+    let mut flood = Flood::new(1);
+    for id in 1..=24 {
+        flood.time(0, GRANT, &LeaseGrantRequest { id, ttl: 1_000 });
+        for n in 0..if id > 21 { 2_500 } else { 1 } {
+            flood.call(0, PUT, &PutRequest { lease: id, ..put(&format!("{id}/{n}"), Vec::new()) });
+        }
+        flood.finish();
+    }
+    for (ids, proposed) in [(1..=1, 1), (2..=21, 20), (22..=24, 1)] {
+        ids.for_each(|id| flood.call(0, REVOKE, &LeaseRevokeRequest { id }));
+        assert_eq!(flood.fixture.server.core.proposals.len(), proposed);
+        flood.finish();
+    }
 }
