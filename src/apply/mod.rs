@@ -188,6 +188,8 @@ pub struct Applier {
     is_outline: bool,
     /// The compares of the next entry, as far as they are evaluated. A snapshot replaces the whole `Applier`.
     path: Path,
+    /// The entry whose compares have begun and not ended.
+    comparing: Option<Box<DecodedEntry>>,
     /// The next entry, if some of its writes have run.
     long: Option<Box<slices::LongEntry>>,
 }
@@ -276,6 +278,7 @@ impl Applier {
             applied_term,
             is_outline: false,
             path: Path::default(),
+            comparing: None,
             long: None,
         })
     }
@@ -357,9 +360,12 @@ impl Applier {
             return Ok(Some(Outcome { id: 0, result: Ok(self.reply(Vec::new())) }));
         }
         // A request that does not decode never becomes an entry, and checksums protect the log.
-        let entry =
-            envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
-        if !self.compare_slice(&entry, data, slices)? {
+        let decode =
+            || envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
+        let has_begun = self.comparing.is_some();
+        let entry = self.comparing.take().map_or_else(decode, |entry| *entry);
+        if !self.compare_slice(&entry, data, slices, has_begun)? {
+            self.comparing = Some(Box::new(entry));
             return Ok(None);
         }
         if self.needs_slices(&entry, data, slices)? {

@@ -51,9 +51,13 @@ impl Applier {
         DecodedEntry { who, request, .. }: &DecodedEntry,
         data: &[u8],
         slices: Slices,
+        has_begun: bool,
     ) -> Result<bool, Corruption> {
         let Request::Txn(txn) = request else { return Ok(true) };
-        if !Path::may_take_long(txn) || self.is_outline || self.check(who, request, data).is_err() {
+        let may_begin = || {
+            Path::may_take_long(txn) && !self.is_outline && self.check(who, request, data).is_ok()
+        };
+        if !has_begun && !may_begin() {
             return Ok(true);
         }
         let reader = self.mvcc.reader(self.store.view());
