@@ -15,7 +15,7 @@ pub(crate) enum ExtraMessage {
     Renew { context: u64, lease: i64, user: RemoteUser },
     /// Response to a `Renew` that is not permitted. `error` is the text for the client.
     Denied { context: u64, error: String },
-    /// Asks for the receiver's applied index.
+    /// Asks for the highest index that clients may know through the receiver.
     Poll { context: u64 },
     /// Response to `Poll`.
     Applied { context: u64, index: u64 },

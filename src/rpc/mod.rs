@@ -392,6 +392,7 @@ impl Server {
         for context in output.reads.drain(..) {
             core.finish_reads(&mut self.connections, context);
         }
+        core.pass_unknown_entries(&mut self.connections);
         core.output = output;
         self.resume_parked();
         self.resume_large_requests();

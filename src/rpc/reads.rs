@@ -1,5 +1,5 @@
 //! Linearizable reads. All reads that arrive in one event-loop iteration share one read index request to the node. They
-//! are served when that index has been applied.
+//! are served when that index has been applied, or when no member has applied more than this one (`node::requests::applied_poll`).
 
 use std::collections::VecDeque;
 
@@ -15,6 +15,9 @@ use super::{Core, http, limits};
 use crate::h2::StreamId;
 use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, TxnRequest};
+
+/// Reads ask the other members how far they are after this time, or at once during a long entry.
+const POLL_AFTER_MS: u64 = 20;
 
 /// A linearizable read that waits for its read index.
 pub enum Read {
@@ -66,6 +69,21 @@ impl Read {
         }
     }
 
+    /// Whether it may pass committed entries. The others prepare a write, or wait for the leader anyway.
+    fn only_reads(&self) -> bool {
+        use Read::*;
+        matches!(
+            self,
+            Range(..)
+                | Txn(..)
+                | RangeStream(_)
+                | MemberList(_)
+                | Leases(_)
+                | Alarms(..)
+                | Http(..)
+        )
+    }
+
     fn deadline_ms(&self) -> u64 {
         match self {
             Read::Http(.., deadline_ms) => *deadline_ms,
@@ -87,6 +105,10 @@ pub struct Reads {
     lost: Vec<Read>,
     /// Reads that are repeated after the next scan for timeouts.
     delayed: Vec<Read>,
+    /// The batches up to this ID have no reads left that may pass committed entries.
+    passed: u64,
+    /// The oldest later batch, and the time since which it is that.
+    oldest: (u64, u64),
 }
 
 impl Reads {
@@ -186,8 +208,39 @@ impl Core {
     /// Serves the batch of reads whose read index has been applied.
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
         self.lease.freshness.note_applied(context);
+        let reads = self.reads.reached(context);
+        self.schedule_reads(connections, reads);
+    }
+
+    /// Serves the reads that have their read index, if no client can know of the entries that they wait for.
+    pub(crate) fn pass_unknown_entries(&mut self, connections: &mut Connections) {
+        let Reads { asked, passed, oldest, .. } = &mut self.reads;
+        let first = asked.partition_point(|(context, _)| context <= passed);
+        let (Some((context, _)), Some((newest, _))) = (asked.get(first), asked.back()) else {
+            return;
+        };
+        if oldest.0 != *context {
+            *oldest = (*context, self.now_ms);
+        }
+        if self.node.is_in_long_entry() || oldest.1 + POLL_AFTER_MS <= self.now_ms {
+            self.node.has_applied_all_known(*newest);
+        }
+        let confirmed = self.node.confirmed_reads().next_back().map_or(0, |(read, _)| read);
+        let last = self.node.last_passed_read().min(confirmed);
+        if last < *context {
+            return;
+        }
+        *passed = last;
+        let batches = asked.range_mut(first..).take_while(|(context, _)| *context <= last);
+        let reads = batches.flat_map(|(_, reads)| reads.extract_if(.., |it| it.only_reads()));
+        let reads = Vec::from_iter(reads);
+        asked.retain(|(_, reads)| !reads.is_empty());
+        self.schedule_reads(connections, reads);
+    }
+
+    fn schedule_reads(&mut self, connections: &mut Connections, reads: Vec<Read>) {
         let has_large = connections.kept_requests.bytes() > 0;
-        for read in self.reads.reached(context) {
+        for read in reads {
             // From here on, the scheduler counts it. It may wait for window updates, so the socket must be read.
             if has_large
                 && let Read::Range(caller, _) | Read::Txn(caller, _) = &read

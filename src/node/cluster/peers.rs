@@ -241,6 +241,7 @@ impl Node {
     }
 
     pub(in crate::node) fn step(&mut self, message: raft::Message) {
+        let is_of_member = self.applier.cluster.member(message.from.0).is_some();
         // Other errors only mean that Raft has dropped the message, which is as harmless as losing it.
         if let Err(error) = self.raft.step(message)
             && error.is_fatal()
@@ -248,6 +249,10 @@ impl Node {
             self.stop_reason = Some(StopReason::Contradiction(error));
         }
         self.log.dropped.add(self.raft.take_dropped());
+        // A leader commits entries until it has applied its own removal.
+        if !is_of_member {
+            self.count_log_as_known();
+        }
     }
 
     fn note_heard(&mut self, id: NodeId) {

@@ -92,6 +92,10 @@ impl Node {
             requests.inspect(|requests| self.mark_backup_time(*requests, bytes));
             let index = self.applier.applied_index();
             self.raft.applied(LogIndex(index));
+            self.requests.polls.raise_highest(index);
+            if is_changed {
+                self.count_log_as_known();
+            }
             self.compact_log();
             if self.requests.replays_to.take_if(|last| *last <= index).is_some() {
                 self.background.checkpoint.replayed();
@@ -99,6 +103,11 @@ impl Node {
         }
         self.requests.backlog.remove_to(self.applier.applied_index());
         Ok(is_changed)
+    }
+
+    /// Whether the next committed entry has had some of its slices.
+    pub(crate) fn is_in_long_entry(&self) -> bool {
+        self.requests.entry_cost > 0
     }
 
     /// Whether the next committed entry can be applied without waiting for the disk.

@@ -131,3 +131,49 @@ fn leases_are_renewed_during_a_backlog_of_short_entries() {
     assert_eq!(lease_response(&mut net, follower, renewal), LeaseResponse::Renewed { ttl_s: 60 });
     assert!(net.node(leader).unapplied() > 500);
 }
+
+#[test]
+fn polls_cover_the_entries_of_a_leader_that_has_not_applied_its_own_removal() {
+    let mut net = Net::of(3);
+    let (leader, follower) = (net.leader(), net.follower());
+    let id = propose_keys(net.node(leader), 4_000, 0);
+    net.until("the keys", |net| net.outcome(leader, id).is_some());
+    net.node(leader).set_slices(SMALL);
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    net.node(leader).propose(Kind::DeleteRange, &delete.encode_to_vec()).unwrap();
+    net.node(leader).propose_change(crate::membership::Change::Remove(leader)).unwrap();
+    net.until("the removal", |net| net.node(follower).applier.cluster.is_removed(leader));
+    net.node(follower).set_slices(SMALL);
+    propose_keys(net.node(leader), 4_000, 0);
+    net.until("a slice", |net| net.node(follower).applier.store.is_suspended());
+    let node = net.node(follower);
+    assert_eq!(node.highest_known_index(), node.applier.applied_index() + 1);
+}
+
+#[test]
+fn poll_does_not_count_if_it_has_missed_a_new_member() {
+    for adds in [false, true] {
+        let mut net = Net::of(3);
+        let (leader, follower) = (net.leader(), net.follower());
+        net.put_now(follower, "k", "v");
+        let read = net.node(follower).read();
+        assert!(!net.node(follower).has_applied_all_known(read));
+        let polls = net.node(follower).messages.iter().filter_map(|(to, message)| {
+            let ExtraMessage::Poll { context } = ExtraMessage::unwrap(message)? else {
+                return None;
+            };
+            Some((*to, context))
+        });
+        let polls = Vec::from_iter(polls);
+        if adds {
+            net.run(6_000);
+            let add = crate::membership::Change::Add(super::cluster::newcomer(4, true));
+            assert_eq!(net.change(leader, add), Ok(()));
+        }
+        net.settle();
+        let node = net.node(follower);
+        let index = node.applier.applied_index();
+        polls.into_iter().for_each(|(from, context)| node.handle_applied(from, context, index));
+        assert_eq!(node.has_applied_all_known(read), !adds);
+    }
+}

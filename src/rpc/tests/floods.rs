@@ -55,7 +55,7 @@ fn puts_that_keep_a_large_value_make_no_long_turn() {
 }
 
 #[test]
-fn deletions_of_many_keys_make_no_long_turn_and_let_serializable_reads_pass() {
+fn deletions_of_many_keys_make_no_long_turn_and_let_reads_pass() {
     let delete =
         DeleteRangeRequest { key: "key/".into(), range_end: "key0".into(), prev_kv: false };
     let success = vec![op(Request::RequestDeleteRange(delete.clone()))];
@@ -76,10 +76,13 @@ fn deletions_of_many_keys_make_no_long_turn_and_let_serializable_reads_pass() {
         (0..3).for_each(|_| flood.turn());
         let count = RangeRequest { range_end: "key0".into(), count_only: true, ..get("key/") };
         assert_eq!(flood.time(1, RANGE, &RangeRequest { serializable: true, ..count.clone() }), 1);
+        assert_eq!(flood.time(1, RANGE, &count), 1);
         assert_eq!(flood.open.len(), 1);
+        flood.finish();
         flood.time(1, RANGE, &count);
-        let counts = [1, 3].map(|it| flood.peers[1].answers[&it].message::<RangeResponse>().count);
-        assert_eq!(counts, [50_000, 0]);
+        let counts =
+            [1, 3, 5].map(|it| flood.peers[1].answers[&it].message::<RangeResponse>().count);
+        assert_eq!(counts, [50_000, 50_000, 0]);
     }
 }
 

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::trio::Trio;
-use crate::apply::Slices;
 use crate::apply::envelope::Kind;
-use crate::auth::Identity;
 use crate::auth::jwt::Jwt;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
@@ -194,18 +192,9 @@ fn follower_that_has_missed_auth_enable_renews_only_for_a_permitted_certificate(
 /// Proposes an entry that takes the `slow` members 4 s, and then a request of this type.
 fn propose_behind_long_entry(trio: &mut Trio, slow: &[usize], entry: &(u32, Vec<u8>)) {
     trio.lags = false;
-    for at in slow {
-        let slices = Slices { compared_keys: 1, weight_min: 1, cost: 1 };
-        trio.members[*at].server.node_mut().set_slices(slices);
-    }
-    let (key, range_end) = ("p".into(), "q".into());
-    let compare = vec![pb::Compare { key, range_end, result: 1, ..Default::default() }; 400];
-    let long = (Kind::Txn as u32, pb::TxnRequest { compare, ..Default::default() }.encode_to_vec());
-    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
-    for (field, request) in [&long, entry] {
-        let node = trio.members[trio.leader].server.node_mut();
-        node.propose_for(Some(&root), *field, request).unwrap();
-    }
+    slow.iter().for_each(|at| trio.slow_down(*at));
+    trio.propose_long(Vec::new());
+    trio.propose(entry.0, &entry.1);
     trio.pass(100);
 }
 

@@ -22,6 +22,7 @@ mod large;
 mod leaders;
 mod lock_election;
 mod long_writes;
+mod passing_reads;
 mod permissions;
 mod plain;
 mod reconfigure;

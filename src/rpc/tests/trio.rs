@@ -3,8 +3,12 @@
 use prost::Message;
 
 use super::fixture::{Fixture, Peer};
+use crate::apply::Slices;
+use crate::apply::envelope::Kind;
+use crate::auth::Identity;
 use crate::membership::Member;
 use crate::node::{ExtraMessage, PeerMessage};
+use crate::proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use crate::raft::{self, Body, NodeId};
 
 const STEP_MS: u64 = 10;
@@ -107,5 +111,29 @@ impl Trio {
         self.pass(150);
         assert_eq!(self.clients[at].status(stream), (Some("0"), ""), "{path}");
         stream
+    }
+
+    /// Proposes a request of the type `field` at the leader, as root.
+    pub fn propose(&mut self, field: u32, request: &[u8]) {
+        let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+        self.members[self.leader]
+            .server
+            .node_mut()
+            .propose_for(Some(&root), field, request)
+            .unwrap();
+    }
+
+    /// Makes a member take 4 s for the entry of [`Trio::propose_long`].
+    pub fn slow_down(&mut self, at: usize) {
+        let slices = Slices { compared_keys: 1, weight_min: 1, cost: 1 };
+        self.members[at].server.node_mut().set_slices(slices);
+    }
+
+    /// Proposes a transaction that runs `success`. There must be a key with the prefix `p`.
+    pub fn propose_long(&mut self, success: Vec<RequestOp>) {
+        let (key, range_end) = ("p".into(), "q".into());
+        let compare = vec![Compare { key, range_end, result: 1, ..Default::default() }; 200];
+        let txn = TxnRequest { compare, success, failure: Vec::new() };
+        self.propose(Kind::Txn as u32, &txn.encode_to_vec());
     }
 }
