@@ -384,7 +384,8 @@ impl Client {
         let (method, request) = match request {
             Request::RequestRange(range) => {
                 let serializable = range.serializable;
-                return Ask::Read(self.op(now_us), Read::Range(range), serializable);
+                let read = if self.ops.is_multiple_of(4) { Read::Stream } else { Read::Range };
+                return Ask::Read(self.op(now_us), read(range), serializable);
             }
             Request::RequestTxn(txn) if ringd::mvcc::is_read_only(&txn) => {
                 let serializable = crate::model::may_be_stale(&txn);

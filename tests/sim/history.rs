@@ -15,7 +15,7 @@ use ringd::proto::etcdserverpb::{
 use rustc_hash::FxHashMap;
 
 use crate::committed::{Check, CommittedHistory, FOUNDING, ModelResponse};
-use crate::model::{At, Refused};
+use crate::model::{At, Refused, may_refuse_stream};
 
 /// Identifies a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,6 +24,7 @@ pub struct OpId(pub u64);
 #[derive(Clone, Debug)]
 pub enum Read {
     Range(RangeRequest),
+    Stream(RangeRequest),
     Txn(TxnRequest),
 }
 
@@ -238,6 +239,23 @@ fn linearize_read(
                 .range(request, at)
                 .map(|it| RangeResponse { header: None, ..it })
         }),
+        Read::Stream(request) => {
+            // A stream keeps the revision at which it began, so a later compaction can end it.
+            let (is_current, committed) = (request.revision <= 0, committed_history.committed());
+            let pinned = committed_history.at(floor.clamp(FOUNDING, committed)).current;
+            let stream = |at: At| match got {
+                Err(Refused::Compacted) if is_current && pinned < at.compact => {
+                    Err(Refused::Compacted)
+                }
+                Err(Refused::Unsupported) if may_refuse_stream(request) => {
+                    Err(Refused::Unsupported)
+                }
+                _ => committed_history.model.range(request, at),
+            };
+            first_matching(&states, body, |at| {
+                stream(at).map(|it| RangeResponse { header: None, ..it })
+            })
+        }
         Read::Txn(request) => {
             first_matching(&states, body, |at| committed_history.model.read_txn(request, at))
         }

@@ -48,6 +48,7 @@ pub enum Refused {
     NotElectionLeader,
     SessionExpired,
     Denied,
+    Unsupported,
 }
 
 /// A membership change.
@@ -125,6 +126,19 @@ pub fn may_be_stale(request: &TxnRequest) -> bool {
             |op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable),
         );
     flags.reduce(|one, other| one && other).unwrap_or(false)
+}
+
+/// Whether a RangeStream may be refused. Otherwise its messages together must equal the response to a Range.
+pub fn may_refuse_stream(request: &RangeRequest) -> bool {
+    let bounds = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    request.sort_target() != SortTarget::Key
+        || request.sort_order() == SortOrder::Descend
+        || bounds != [0; 4]
 }
 
 /// Returns the running hash `before`, extended by one key change at revision (`main`, `sub`). For a put, `kv` is the

@@ -8,7 +8,8 @@ use ringd::h2::ErrorCode;
 use ringd::h2::frame::{FrameHeader, HEADER_LEN, Kind, flags};
 use ringd::proto::etcdserverpb::watch_request::RequestUnion;
 use ringd::proto::etcdserverpb::{
-    CompactionResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest, WatchResponse,
+    CompactionResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeResponse,
+    RangeStreamResponse, WatchRequest, WatchResponse,
 };
 use ringd::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 
@@ -58,6 +59,8 @@ struct Call {
     key: usize,
     /// The response message, kept until the trailers arrive.
     answer: Option<Vec<u8>>,
+    /// For a RangeStream, the merged messages so far.
+    streamed: Option<RangeResponse>,
 }
 
 pub struct Session {
@@ -120,6 +123,7 @@ impl Session {
     }
 
     fn encode(&mut self, ask: Ask, timeout_ms: Option<u32>) {
+        let streamed = matches!(ask, Ask::Read(_, Read::Stream(_), _)).then(RangeResponse::default);
         let (op, method, message) = match ask {
             Ask::Write(op, method, message) => {
                 self.signals
@@ -128,6 +132,9 @@ impl Session {
             }
             Ask::Read(op, Read::Range(request), _) => {
                 (op, Method::Range.path(), request.encode_to_vec())
+            }
+            Ask::Read(op, Read::Stream(request), _) => {
+                (op, Method::RangeStream.path(), request.encode_to_vec())
             }
             Ask::Read(op, Read::Txn(request), _) => {
                 (op, Method::Txn.path(), request.encode_to_vec())
@@ -151,7 +158,7 @@ impl Session {
         let key = self.open(method, token);
         self.h2.set_timeout_ms(None);
         self.h2.send(key, &message, true);
-        self.calls.insert(token, Call { op, key, answer: None });
+        self.calls.insert(token, Call { op, key, answer: None, streamed });
     }
 
     fn open(&mut self, path: &str, token: u32) -> usize {
@@ -194,8 +201,13 @@ impl Session {
                 replies.push(Reply::Renewed(op, decode(message)));
             }
             Event::Message { token, message } => {
-                let Call { answer, .. } = self.calls.get_mut(&token).expect("an open call");
-                assert_eq!(answer.replace(message.to_vec()), None, "two answers to one call");
+                let Call { answer, streamed, .. } =
+                    self.calls.get_mut(&token).expect("an open call");
+                let message = match streamed {
+                    Some(all) => merge_chunk(all, message),
+                    None => Some(message.to_vec()),
+                };
+                assert_eq!(std::mem::replace(answer, message), None, "two answers to one call");
             }
             Event::End { token: WATCHES, outcome } => {
                 if !is_aborted(&outcome) {
@@ -225,6 +237,13 @@ impl Session {
 
 fn decode<M: Message + Default>(message: &[u8]) -> M {
     M::decode(message).expect("the server sends valid messages")
+}
+
+/// Adds a message of a RangeStream to `all`. The last one has a header, and then the whole response is returned.
+fn merge_chunk(all: &mut RangeResponse, message: &[u8]) -> Option<Vec<u8>> {
+    let chunk = decode::<RangeStreamResponse>(message).range_response.expect("a chunk");
+    all.merge(&chunk.encode_to_vec()[..]).expect("it was just encoded");
+    all.header.is_some().then(|| all.encode_to_vec())
 }
 
 /// Splits a response into the revision from its header and the encoded fields after the header.
@@ -272,6 +291,7 @@ fn failure(op: OpId, outcome: &Outcome) -> Reply {
         "mvcc: database space exceeded" => Refused::NoSpace,
         "mvcc: required revision has been compacted" => Refused::Compacted,
         "mvcc: required revision is a future revision" => Refused::FutureRevision,
+        text if text.starts_with("RangeStream does not support") => Refused::Unsupported,
         FOR_LEARNER | "too many requests" => return Reply::Refused(op),
         "no leader" | "leader changed" | "context deadline exceeded" => return Reply::Unknown(op),
         // The services for locks and elections pass this on without its code.
