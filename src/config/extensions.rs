@@ -86,13 +86,18 @@ impl Extensions {
             statistics: settings.bool("ringd-statistics"),
             audit: audit(settings)?,
             memory_limit_bytes: memory_limit_bytes(settings)?,
-            warnings_ns: Some(
-                ["warning-unary-request-duration", "warning-apply-duration"]
-                    .map(|flag| settings.duration_ns(flag).unsigned_abs()),
-            ),
+            warnings_ns: Some(warnings_ns(settings)),
             early_progress: settings.bool("ringd-early-progress"),
         })
     }
+}
+
+fn warnings_ns(settings: &Settings) -> [u64; 2] {
+    const REQUEST_DEFAULT_NS: u64 = 300_000_000;
+    let [request, apply] = ["warning-unary-request-duration", "warning-apply-duration"]
+        .map(|flag| settings.duration_ns(flag).unsigned_abs());
+    // As in etcd, 0 means the default only for requests.
+    [if request == 0 { REQUEST_DEFAULT_NS } else { request }, apply]
 }
 
 fn memory_limit_bytes(settings: &Settings) -> Result<Option<u64>, UsageError> {

@@ -916,3 +916,10 @@ fn log_rotation_requires_a_single_file_output() {
     assert!(line.contains("not a valid rotation configuration"), "{line}");
     assert_eq!(config(&["--log-outputs=/tmp/a.log"]).log.rotation, None);
 }
+
+#[test]
+fn zero_means_the_default_for_slow_requests_but_not_for_slow_entries() {
+    let text = "warning-unary-request-duration: 0\nwarning-apply-duration: 0\n";
+    let (_, extensions) = Config::from_file_extended(Path::new("etcd.yaml"), text).unwrap();
+    assert_eq!(extensions.warnings_ns, Some([300_000_000, 0]));
+}
