@@ -14,8 +14,10 @@ use crate::archive::{
     prune_range,
 };
 use crate::autopilot::Report;
+use crate::h2::StreamId;
 use crate::node::{Node, Uptime};
 use crate::raft::NodeId;
+use crate::rpc::{ConnId, Server};
 
 /// The type of the alarm for a second cluster or a forked history.
 pub const SPLIT_ALARM: i32 = crate::autopilot::SPLIT_ALARM;
@@ -58,6 +60,16 @@ pub fn pruned_with_range(
 pub fn slice_all_writes(node: &mut Node, cost: u64, spill_bytes: u64) {
     node.slice_all_writes(cost);
     node.set_spill_bytes(spill_bytes);
+}
+
+/// The writes that wait in the scheduler.
+pub fn waiting_writes(server: &Server) -> Vec<(ConnId, StreamId)> {
+    server.waiting_writes()
+}
+
+/// The call that waits for the outcome of `proposal`.
+pub fn caller_of(server: &Server, proposal: u64) -> Option<(ConnId, StreamId)> {
+    server.caller_of(proposal)
 }
 
 /// Makes a follower drop appends while `bytes` wait to be written or applied, and makes entries wait for a checkpoint while

@@ -172,7 +172,10 @@ const EDGES: Edges = &[
         ],
     ),
     // Re-exports for the tests.
-    ("internals", &["member", "archive", "node", "autopilot", "raft", "store", "mutants", "wal"]),
+    (
+        "internals",
+        &["member", "rpc", "h2", "archive", "node", "autopilot", "raft", "store", "mutants", "wal"],
+    ),
     ("main", &["shell", "config", "version"]),
 ];
 

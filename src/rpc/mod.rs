@@ -503,6 +503,17 @@ impl Server {
         deadline.min(core.watch.revocations.retry_ms.unwrap_or(u64::MAX))
     }
 
+    #[cfg(feature = "internals")]
+    pub(crate) fn waiting_writes(&self) -> Vec<(ConnId, crate::h2::StreamId)> {
+        let flows = self.connections.iter().map(|it| &it.flows);
+        flows.flat_map(|it| it.writes()).map(|it| (it.connection, it.stream)).collect()
+    }
+
+    #[cfg(feature = "internals")]
+    pub(crate) fn caller_of(&self, proposal: u64) -> Option<(ConnId, crate::h2::StreamId)> {
+        self.core.proposals.get(&proposal).map(|it| (it.caller.connection, it.caller.stream))
+    }
+
     /// Handles a peer message. The transport has verified that `from` sent it.
     pub fn receive_peer(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         let extra = ExtraMessage::unwrap(&message);

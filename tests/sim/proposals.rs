@@ -4,14 +4,17 @@
 //! call ends with a cancellation, a deadline, a disconnect or a response. An attempt that was already in flight may
 //! still be committed, and so may one sent in the same event-loop iteration.
 //!
-//! Most writes are proposed when their last byte arrives. A large write may first wait for capacity, and its proposal
-//! is then recognised by the bytes of its request.
+//! Most writes are proposed when their last byte arrives. A write may first wait for capacity, and its proposal
+//! is then recognised by the bytes of its request. A call of the Lock or Election service has other bytes in its entry, so a
+//! small write is recognised by its stream.
 
 use std::collections::BTreeMap;
 
 use ringd::apply::envelope;
+use ringd::h2::StreamId;
+use ringd::internals::{caller_of, waiting_writes};
 use ringd::raft::{EntryKind, Raft};
-use ringd::rpc::Server;
+use ringd::rpc::{ConnId, Server};
 use rustc_hash::FxHashMap;
 
 use crate::calls::Conn;
@@ -48,16 +51,17 @@ impl Fingerprint {
     }
 }
 
-/// Without overload, the server never delays a request with fewer bytes than this. So the checker expects a smaller write
-/// to be proposed as soon as its last byte arrives, or not at all.
+/// Without overload, a request with fewer bytes than this waits only in the scheduler's queue for the log.
 const WAITING_BYTES_MIN: usize = 1_000;
 
-/// A large write that has arrived but has not been proposed yet.
+/// A write that has arrived but has not been proposed yet.
 struct Waiting {
     member: u64,
     conn: Conn,
     op: OpId,
     request: Fingerprint,
+    /// For a small write, the member's incarnation and the call in its server.
+    call: Option<(u64, (ConnId, StreamId))>,
     ended_us: Option<u64>,
 }
 
@@ -158,22 +162,22 @@ impl Proposals {
 const MEMBER_SHIFT: u32 = 48;
 
 impl World {
-    /// Whether a write of this size may wait before it is proposed.
-    fn may_wait(&self, bytes: usize) -> bool {
-        bytes >= WAITING_BYTES_MIN || self.params.is_overloaded
-    }
-
-    /// Finds the client call behind the new proposal `id`, if it is a large write that the server held back before
-    /// proposing it. The call is identified by comparing its request with the bytes of the log entry `entry`.
+    /// Finds the client call behind the new proposal `id`, if it is a write that the server held back before
+    /// proposing it. `entry` is its log entry.
     pub fn recognise_proposal(&mut self, member: u64, id: u64, entry: &[u8]) {
-        let may_wait = self.may_wait(entry.len());
         let proposals = &mut self.proposals;
-        if !may_wait || proposals.is_of_client(id) {
+        if proposals.waiting.is_empty() || proposals.is_of_client(id) {
             return;
         }
-        let served = &self.members[&member].process.as_ref().expect("it has a turn").served;
+        let host = &self.members[&member];
+        let process = host.process.as_ref().expect("it has a turn");
+        let (served, caller) = (&process.served, caller_of(&process.server, id));
+        let is_it = |it: &Waiting| match it.call {
+            Some(call) => Some(call) == caller.map(|caller| (host.incarnation, caller)),
+            None => it.request.is_in(entry),
+        };
         let writes = proposals.waiting.iter().enumerate();
-        let equal = writes.filter(|(_, it)| it.member == member && it.request.is_in(entry));
+        let equal = writes.filter(|(_, it)| it.member == member && is_it(it));
         // A client may have sent the request twice. Open calls are served in order of arrival.
         let found =
             equal.min_by_key(|(_, it)| it.ended_us.is_some() || !served.contains_key(&it.conn));
@@ -186,7 +190,7 @@ impl World {
         self.note_proposal(conn, op, id);
     }
 
-    /// Searches the unapplied log entries that `member` proposed for large writes that the server had held back, and
+    /// Searches the unapplied log entries that `member` proposed for writes that the server had held back, and
     /// links each to its client call.
     pub fn recognise_appended(&mut self, member: u64) {
         if self.proposals.waiting.is_empty() {
@@ -211,22 +215,34 @@ impl World {
         signal: Option<(Conn, Signal)>,
         input: impl FnOnce(&mut Server),
     ) {
+        let (is_overloaded, incarnation) =
+            (self.params.is_overloaded, self.members[&id].incarnation);
         let server = &mut self.process(id).server;
         let check = match signal {
             None => return input(server),
             Some((conn, Signal::Write(op, request))) => {
                 let proposal = server.node_mut().fresh_id() + 1;
+                let is_small = request.0 < WAITING_BYTES_MIN && !is_overloaded;
+                let before = is_small.then(|| waiting_writes(server));
                 input(server);
+                let new = before.and_then(|before| {
+                    waiting_writes(server).into_iter().find(|it| !before.contains(it))
+                });
                 if server.node_mut().fresh_id() > proposal {
                     self.proposals.made(conn, op, proposal);
                     self.note_proposal(conn, op, proposal);
-                } else if self.may_wait(request.0) {
+                } else if !is_small || new.is_some() {
+                    if is_small {
+                        self.count("small writes that waited without overload");
+                    }
+                    let (call, ended_us) = (new.map(|it| (incarnation, it)), None);
                     self.proposals.waiting.push(Waiting {
                         member: id,
                         conn,
                         op,
                         request,
-                        ended_us: None,
+                        call,
+                        ended_us,
                     });
                 }
                 return;

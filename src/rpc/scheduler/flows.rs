@@ -141,6 +141,12 @@ impl Flows {
             && !self.large_messages.is_beyond_fair_share()
     }
 
+    #[cfg(feature = "internals")]
+    pub fn writes(&self) -> impl Iterator<Item = crate::rpc::transport::connection::Caller> {
+        let classes = Class::ALL.into_iter().filter(|it| it.is_write());
+        classes.flat_map(|it| self.get(it).jobs.values()).map(|it| it.caller)
+    }
+
     pub fn waits_for_output(&self) -> bool {
         self.flows.iter().any(|it| it.waits_for == Some(Resource::Output))
     }
