@@ -45,6 +45,11 @@ impl<'a> Expiry<'a> {
             || self.matches_own(at, reading)
     }
 
+    /// Whether segments lead from `at` to an expired one.
+    pub fn precedes_expired(&self, at: Point) -> bool {
+        self.ancestors.contains(&at)
+    }
+
     /// Whether an expired segment of the leader has that index at the same date. That holds for the parts of a merged
     /// segment, and for the last upload before a handover.
     fn matches_own(&self, at: Point, (writer, ms): (u32, u64)) -> bool {

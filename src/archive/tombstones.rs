@@ -72,8 +72,13 @@ pub(super) fn lacking(
         timeline.snapshots.iter().filter(|it| !pruned.contains(it)).map(|it| it.at).collect();
     let objects = (timeline.snapshots.iter().map(|it| (it.at, (it.writer, it.ms))))
         .chain(timeline.segments.iter().map(|it| (it.to, (it.writer, it.last_ms))));
-    let mut expired =
-        Vec::from_iter(objects.filter(|(at, reading)| expiry.includes(*at, *reading)));
+    // A segment whose clock was ahead stays for longer than its snapshot and its successors. It must not look like a branch.
+    let is_orphaned = |at: Point| {
+        expiry.precedes_expired(at) && kept.first().is_some_and(|first| at.index < first.index)
+    };
+    let is_expired =
+        |(at, reading): &(Point, _)| expiry.includes(*at, *reading) || is_orphaned(*at);
+    let mut expired = Vec::from_iter(objects.filter(is_expired));
     let points: BTreeSet<Point> = expired.iter().map(|(at, _)| *at).collect();
     // A leader may still be idle at a snapshot that stays. The writer of a fork's annotation does not have that point.
     for it in

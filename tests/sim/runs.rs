@@ -211,6 +211,12 @@ fn small_writes_that_wait_for_the_log_are_checked() {
     }
 }
 
+/// Regression test. With these seeds, wrong clocks left a part of an expired range, and every restore needed `--range-id`.
+#[test]
+fn rest_of_an_expired_range_stops_no_restore() {
+    [3_201_000_040, 3_301_001_248].into_iter().for_each(|seed| _ = run(seed));
+}
+
 /// Regression test. With this seed, a leader that had been paused made a last upload, which looked like that of a copy.
 #[test]
 fn paused_leader_leaves_no_rival_range_in_the_backup() {

@@ -133,6 +133,19 @@ fn expired_range_with_the_highest_revision_is_no_leftover() {
 }
 
 #[test]
+fn segment_of_a_clock_that_was_ahead_leaves_no_branch_when_its_range_expires() {
+    let mut names = archive();
+    let [a, b, c] = [2, 4, 6].map(|index| point(index, 1));
+    let ahead = SegmentName { from: a, to: b, last_ms: 80_000, ..segment(2, 4, 3) };
+    names.add(SnapshotName { at: a, writer: 2, ..snapshot(2) }).add(ahead);
+    names.add(SegmentName { from: b, to: c, ..segment(4, 6, 4) });
+    names.prune(point(90, 0), 90_000, 60_000);
+    assert!(names.0.contains(&ahead.to_string()));
+    assert_eq!(ranges(&names.timeline()), [(30, 90)]);
+    assert_eq!(verified(&mut names, 0), (0, 1));
+}
+
+#[test]
 fn locked_segment_before_the_first_snapshot_lacks_nothing() {
     let mut names = archive();
     names.prune(point(90, 0), 90_000, 60_000);
