@@ -232,7 +232,7 @@ impl Node {
         if restarts_log {
             // No entries lead to the store's state. This record makes the next recovery skip the old ones, and shows that
             // the log reaches an outline.
-            log.append(SNAPSHOT, 0, &[&record::encode_snapshot(start)]);
+            log.append(SNAPSHOT, start.index.0, &[&record::encode_snapshot(start)]);
         }
 
         let config = raft::Config {

@@ -217,6 +217,12 @@ fn rest_of_an_expired_range_stops_no_restore() {
     [3_201_000_040, 3_301_001_248].into_iter().for_each(|seed| _ = run(seed));
 }
 
+/// Regression test. With this seed, a log without entries lost its SNAPSHOT record, so that no outline fitted it.
+#[test]
+fn outline_fits_a_log_that_has_only_votes_after_its_restart() {
+    run(3_301_001_235);
+}
+
 /// Regression test. With this seed, a leader that had been paused made a last upload, which looked like that of a copy.
 #[test]
 fn paused_leader_leaves_no_rival_range_in_the_backup() {

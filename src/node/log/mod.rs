@@ -135,7 +135,8 @@ impl Node {
         // The snapshot record goes first, because recovery discards all entries before it.
         if let Some(snapshot) = &persist.snapshot {
             let bytes = record::encode_snapshot(snapshot.position);
-            batch = Some(self.log.writer.append(SNAPSHOT, 0, &[&bytes]));
+            // The index keeps its segment until an entry follows.
+            batch = Some(self.log.writer.append(SNAPSHOT, snapshot.position.index.0, &[&bytes]));
         }
         // The hard state goes first: what follows may end up in a later batch, or be torn off by a crash, and an entry
         // must not be durable without its term.

@@ -7,8 +7,8 @@
 //!                     term u64 LE | vote u64 LE (0: none) | commit u64 LE
 //! kind 3  METADATA    record index = 0; at the start of each segment
 //!                     cluster id u64 LE | member id u64 LE
-//! kind 4  SNAPSHOT    record index = 0; invalidates all earlier entries: the store contains the
-//!                     snapshot, and the log continues after its position
+//! kind 4  SNAPSHOT    record index = 0 or that of its position; invalidates all earlier entries: the
+//!                     store contains the snapshot, and the log continues after its position
 //!                     index u64 LE | term u64 LE
 //! ```
 

@@ -284,7 +284,7 @@ impl Recovered {
         self.is_diverged || (!self.entries.is_empty() && !self.reaches_applied())
     }
 
-    /// Whether the store has a state, but the log no entry. The segment with its SNAPSHOT record may then be removed.
+    /// Whether the store has a state, but the log no entry. A SNAPSHOT record with index 0 may then be removed.
     pub(in crate::node) fn has_no_entry(&self) -> bool {
         self.entries.is_empty() && self.applied.index.0 > FOUNDING_INDEX
     }
