@@ -66,17 +66,18 @@ impl Reader<'_> {
         count: u64,
         steps: &mut u64,
     ) -> u64 {
-        let most = count.saturating_mul(self.view.longest_key()).min(self.view.bytes(KEY));
+        let most = self.view.long_key_bytes(count).min(self.view.bytes(KEY));
         if most == 0 || count > *steps {
             return most;
         }
         let mut scan = self.scan(interval, self.revisions.current).limited(*steps);
-        let mut bytes = 0;
+        let (mut keys, mut bytes) = (0, 0);
         while let Ok(true) = scan.next() {
+            keys += 1;
             bytes += scan.entry().map_or(0, |it| it.prefix.len() as u64);
         }
         *steps = steps.saturating_sub(scan.steps);
-        if scan.is_paused() { most } else { bytes }
+        if scan.is_paused() { most.max(bytes / keys.max(1) * count) } else { bytes }
     }
 
     fn count_now(&self, interval: Interval<'_>) -> Result<u64, MvccError> {

@@ -31,17 +31,19 @@ impl Write<'_> {
     /// Estimates the work without doing it. The count may stop at `weight_max`.
     pub fn weight(self, reader: &Reader<'_>, weight_max: u64) -> Result<u64, MvccError> {
         let mut weight = 0;
-        let key_weight = DELETED_KEY_WEIGHT + reader.view().longest_key() / BYTES_PER_WEIGHT;
         match self {
             Write::Delete(delete) if delete.range_end.is_empty() => weight = 1,
             Write::Delete(delete) => {
                 let keys = reader.count(Interval::new(&delete.key, &delete.range_end), 0)?;
-                weight = 1 + keys * key_weight;
+                let long = reader.view().long_key_bytes(keys) / BYTES_PER_WEIGHT;
+                weight = 1 + keys * DELETED_KEY_WEIGHT + long;
             }
             Write::Revoke(lease) => {
                 let mut keys = reader.keys_of_lease(lease);
-                while weight < weight_max && keys.next()?.is_some() {
-                    weight += key_weight;
+                while weight < weight_max
+                    && let Some(key) = keys.next()?
+                {
+                    weight += DELETED_KEY_WEIGHT + key.len() as u64 / BYTES_PER_WEIGHT;
                 }
             }
             Write::Txn(txn) => {

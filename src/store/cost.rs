@@ -15,14 +15,23 @@ pub(crate) const ENTRY: u64 = 60;
 /// Number of bytes that one unit verifies, copies or compares.
 pub(crate) const BYTES_PER_UNIT: u64 = 8;
 
+/// The keys that are too long for a node, as far as this thread has read or written them.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LongKeys {
+    longest: u64,
+    written_bytes: u64,
+}
+
 impl Pages {
     #[inline]
     pub(super) fn charge(&self, cost: u64) {
         self.cost.set(self.cost.get() + cost);
     }
 
-    pub(super) fn note_long_key(&self, key: &[u8]) {
-        self.longest_key.set(self.longest_key.get().max(key.len() as u64));
+    pub(super) fn note_long_key(&self, key: &[u8], is_written: bool) {
+        let (LongKeys { longest, written_bytes }, len) = (self.long_keys.get(), key.len() as u64);
+        let written_bytes = written_bytes + if is_written { len } else { 0 };
+        self.long_keys.set(LongKeys { longest: longest.max(len), written_bytes });
     }
 }
 
@@ -33,9 +42,11 @@ impl View<'_> {
         self.pages.charge(cost);
     }
 
-    /// The length of the longest key that this thread has read or written, if that is too long for a node; otherwise 0.
-    pub(crate) fn longest_key(self) -> u64 {
-        self.pages.longest_key.get()
+    /// About the most bytes that keys which are too long for a node can have among `count` keys. Of those from before the
+    /// start, it knows only the longest that was read.
+    pub(crate) fn long_key_bytes(self, count: u64) -> u64 {
+        let LongKeys { longest, written_bytes } = self.pages.long_keys.get();
+        count.saturating_mul(longest).min(written_bytes.max(longest))
     }
 
     /// Like [`Store::cost`]. A view of a read guard has its own count.
@@ -59,6 +70,6 @@ impl Store {
     /// Continues the count of the store that this one replaces.
     pub(crate) fn take_cost(&self, former: &Store) {
         self.pages.cost.set(former.cost());
-        self.pages.longest_key.set(former.pages.longest_key.get());
+        self.pages.long_keys.set(former.pages.long_keys.get());
     }
 }

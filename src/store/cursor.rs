@@ -432,7 +432,7 @@ impl<'a> Cursor<'a> {
         self.key.clear();
         append(&mut self.key, overflow::key(run));
         self.pages.charge(self.key.len() as u64);
-        self.pages.note_long_key(&self.key);
+        self.pages.note_long_key(&self.key, false);
         Ok(())
     }
 }

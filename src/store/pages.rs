@@ -58,8 +58,7 @@ pub struct Pages {
     /// requested twice. It holds page numbers, each at the index `page % length`.
     asked: Arc<[AtomicU32; 8 * LEAVES_AHEAD]>,
     pub(super) cost: Cell<u64>,
-    /// See [`super::View::longest_key`].
-    pub(super) longest_key: Cell<u64>,
+    pub(super) long_keys: Cell<cost::LongKeys>,
     /// Number of page lookups. Tests use it to bound the cost of an operation.
     #[cfg(test)]
     pub lookups: Cell<u64>,
@@ -95,7 +94,7 @@ impl Pages {
             found: RefCell::default(),
             asked: Arc::new([const { AtomicU32::new(PageId::NONE.0) }; _]),
             cost: Cell::new(0),
-            longest_key: Cell::new(0),
+            long_keys: Cell::default(),
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]

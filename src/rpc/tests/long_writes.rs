@@ -180,3 +180,16 @@ fn revocations_count_with_the_keys_of_their_leases() {
         flood.finish();
     }
 }
+
+#[test]
+fn one_long_key_does_not_make_all_large_ranges_count_as_long() {
+    let mut flood = Flood::new(1);
+    flood.fill(2_500, 0);
+    // The bytes of all keys limit the estimate too.
+    (0..2_000).for_each(|n| flood.call(0, PUT, &put(&format!("y{n:3000}"), Vec::new())));
+    flood.finish();
+    flood.time(0, PUT, &put(&"z".repeat(8_000), Vec::new()));
+    flood.time(0, TXN, &comparing("key/", 1));
+    (0..20).for_each(|_| flood.call(0, TXN, &comparing("key/", 1)));
+    assert_eq!(flood.fixture.server.core.proposals.len(), 20);
+}

@@ -53,7 +53,7 @@ impl Store {
         if !is_long(key) {
             return Ok(Cow::Borrowed(key));
         }
-        self.pages.note_long_key(key);
+        self.pages.note_long_key(key, true);
         loop {
             let found = find(self.pages.for_view(), &self.roots[usize::from(tree.0)], key)?;
             if found.exists {
