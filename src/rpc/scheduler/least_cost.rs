@@ -32,6 +32,8 @@ const TRIED_KEYS: u64 = 500;
 const LOOKUPS_MAX: u32 = 256;
 /// The worst case counts with this fraction. So a full write window takes about two seconds at worst.
 const WORST_CASE_SHARE: u64 = 256;
+/// If the flow's last writes were cheap, the window has room for this many, whatever their worst case.
+const CHEAP_WRITES_MIN: u64 = 48;
 /// An entry that is lost holds up the other writes for as long as its estimate. So that is a second at most.
 const COST_MAX: u64 = 1_000_000_000;
 
@@ -56,7 +58,7 @@ struct Cost {
 }
 
 impl Estimator<'_> {
-    fn of(applier: &Applier, write: &Write) -> u64 {
+    fn of(applier: &Applier, write: &Write, worst_max: u64) -> u64 {
         let reader = applier.mvcc.reader(applier.store.view());
         let before = applier.store.cost();
         let mut estimator =
@@ -64,7 +66,7 @@ impl Estimator<'_> {
         let rest = match write {
             Write::Keys(request) => {
                 let Cost { now, worst } = estimator.request(request);
-                now.max(worst / WORST_CASE_SHARE)
+                now.max((worst / WORST_CASE_SHARE).min(worst_max))
             }
             Write::Revoke(lease) => estimator.revocation(*lease),
         };
@@ -147,7 +149,16 @@ impl Estimator<'_> {
 
 impl Core {
     /// The cost of a LeaseRevoke, or a valid Put, DeleteRange or Txn, with this many unbounded `parts`, in the applied state.
-    pub(super) fn least_cost(&mut self, method: Method, message: &Bytes, parts: u16) -> u64 {
+    /// `usual` is the estimate from the earlier writes of its flow.
+    pub(super) fn least_cost(
+        &mut self,
+        method: Method,
+        message: &Bytes,
+        parts: u16,
+        usual: u64,
+    ) -> u64 {
+        let cheap = limits::WRITE_WINDOW_COST / CHEAP_WRITES_MIN;
+        let worst_max = if usual < cheap { cheap } else { COST_MAX };
         let message = message.clone();
         let write = match method {
             Method::LeaseRevoke => {
@@ -160,10 +171,10 @@ impl Core {
             _ => txn_of(message).map(Request::RequestTxn).map(Write::Keys),
         };
         let Ok(write) = write else { return 0 };
-        let probe = |applier: &Applier| _ = Estimator::of(applier, &write);
+        let probe = |applier: &Applier| _ = Estimator::of(applier, &write, worst_max);
         match self.node.waits_for_pages(&mut PageWait::default(), probe) {
             true => (limits::UNKNOWN_WRITE_COST * u64::from(parts)).min(APPLIED_COST_MAX),
-            false => Estimator::of(&self.node.applier, &write).min(COST_MAX),
+            false => Estimator::of(&self.node.applier, &write, worst_max).min(COST_MAX),
         }
     }
 }

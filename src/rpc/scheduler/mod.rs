@@ -339,7 +339,7 @@ impl Core {
             _ => u16::from(caller.method == Method::LeaseRevoke),
         };
         if parts > 0 {
-            let least = self.least_cost(caller.method, &message, parts);
+            let least = self.least_cost(caller.method, &message, parts, caller.cost.into());
             caller.cost = caller.cost.max(least as u32);
         }
         if class != Class::Write {

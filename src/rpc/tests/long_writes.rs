@@ -151,17 +151,21 @@ fn deletion_of_a_few_long_keys_runs_in_slices() {
 }
 
 #[test]
-fn guard_that_an_earlier_entry_changes_lets_in_only_seconds_of_work() {
-    let mut flood = Flood::new(1);
-    flood.fill(20_000, 0);
-    flood.time(0, TXN, &comparing("key/z", 1));
-    // Once the guard exists, each takes an estimated 152 ms.
-    let mut txn = comparing("key/", 127);
-    txn.compare.insert(0, Compare { key: "guard".into(), result: 1, ..Default::default() });
-    flood.call(0, PUT, &put("guard", Vec::new()));
-    (0..200).for_each(|_| flood.call(0, TXN, &txn));
-    let proposed = flood.fixture.server.core.proposals.len();
-    assert!((2..=2_500 / 152).contains(&proposed), "{proposed}");
+fn guard_that_an_earlier_entry_changes_lets_in_a_limited_number_of_long_writes() {
+    for (is_known_as_cheap, limits) in [(false, 1..=16), (true, 40..=48)] {
+        let mut flood = Flood::new(1);
+        flood.fill(20_000, 0);
+        // Once the guard exists, each takes an estimated 152 ms.
+        let mut txn = comparing("key/", 127);
+        txn.compare.insert(0, Compare { key: "guard".into(), result: 1, ..Default::default() });
+        if is_known_as_cheap {
+            flood.time(0, TXN, &txn);
+        }
+        flood.call(0, PUT, &put("guard", Vec::new()));
+        (0..200).for_each(|_| flood.call(0, TXN, &txn));
+        let proposed = flood.fixture.server.core.proposals.len() - 1;
+        assert!(limits.contains(&proposed), "{proposed}");
+    }
 }
 
 #[test]
