@@ -12,15 +12,18 @@ use bytes::Bytes;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
 use super::large_range::key_after;
-use super::reader::{Entry, Reader, extra_keys};
+use super::reader::{Entry, KEY_BYTES_PER_STEP, Reader, extra_keys};
 use super::record::KeyMeta;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::store::cost;
 
-/// The cost of one step. Reading a value or a long key takes as many steps as its cost amounts to.
+/// The cost of one step. Reading a value takes as many steps as its cost amounts to.
 const STEP_COST: u64 = 128;
+
+/// Finding a key counts as one step up to this cost, which covers the pages of a tree.
+const SEEK_COST_MAX: u64 = 6_000;
 
 /// Progress of evaluating a transaction's compares.
 #[derive(Debug, Default)]
@@ -82,7 +85,7 @@ impl Reader<'_> {
         *steps = steps.saturating_sub(1);
         if interval.end == End::Single {
             let mut key = KeyBuf::of(interval.start);
-            return match self.visible(&mut key, current)? {
+            return match self.counting(steps, || self.visible(&mut key, current))? {
                 None => Ok(Some(holds_without_key(compare))),
                 Some(version) => {
                     let (revision, meta) = (version.revision, version.meta);
@@ -93,7 +96,7 @@ impl Reader<'_> {
         }
         let start = from.as_deref().unwrap_or(interval.start);
         let mut scan = self.scan(Interval { start, ..interval }, current);
-        if !scan.next()? {
+        if !self.counting(steps, || scan.next())? {
             // After a resume, the range had keys and they all passed, so the rule for an empty range does not apply.
             return Ok(Some(from.is_some() || holds_without_key(compare)));
         }
@@ -108,10 +111,22 @@ impl Reader<'_> {
                 return Ok(None);
             }
             *steps -= 1;
-            if !scan.next()? {
+            if !self.counting(steps, || scan.next())? {
                 return Ok(Some(true));
             }
         }
+    }
+
+    /// Takes steps for the long keys that `find` reads. Those may also lie outside of the compared range.
+    #[inline]
+    fn counting<T>(&self, steps: &mut u64, find: impl FnOnce() -> T) -> T {
+        let before = self.view.cost();
+        let found = find();
+        let cost = self.view.cost() - before;
+        if cost > SEEK_COST_MAX {
+            *steps = steps.saturating_sub(cost / KEY_BYTES_PER_STEP);
+        }
+        found
     }
 
     fn holds_for(
@@ -120,7 +135,9 @@ impl Reader<'_> {
         entry: &Entry<'_>,
         steps: &mut u64,
     ) -> Result<bool, MvccError> {
-        *steps = steps.saturating_sub(extra_keys(entry.prefix));
+        if (entry.prefix.len() as u64) <= SEEK_COST_MAX {
+            *steps = steps.saturating_sub(extra_keys(entry.prefix));
+        }
         let ordering = if compare.target == CompareTarget::Value as i32 {
             let wanted: &[u8] = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value,

@@ -12,7 +12,7 @@ use super::keys::{
 };
 use super::pagination::PageCounts;
 use super::record::{KeyMeta, Record};
-use super::revision::Revision;
+use super::revision::{REVISION_LEN, Revision};
 use super::stored::Stored;
 use crate::store::{Cursor, Lookup, Opening, ReadGuard, View};
 
@@ -141,9 +141,17 @@ impl<'a> Reader<'a> {
         MessageLookup(self.view.lookup(REV).read_ahead())
     }
 
+    /// A cursor for the versions of `key`. If there is none, it does not read a long key that follows.
+    #[inline]
+    fn cursor_for(&self, key: &KeyBuf) -> Cursor<'a> {
+        let mut cursor = self.view.cursor(KEY);
+        cursor.expect_len(key.prefix().len() + REVISION_LEN);
+        cursor
+    }
+
     /// The newest version of a key, which may be a tombstone.
     pub(super) fn newest(&self, key: &KeyBuf) -> Result<Option<Version>, MvccError> {
-        let mut cursor = self.view.cursor(KEY);
+        let mut cursor = self.cursor_for(key);
         let found = cursor.seek(key.prefix())?;
         version_under(&cursor, found, key)
     }
@@ -154,7 +162,7 @@ impl<'a> Reader<'a> {
         key: &mut KeyBuf,
         revision: i64,
     ) -> Result<Option<Version>, MvccError> {
-        let mut cursor = self.view.cursor(KEY);
+        let mut cursor = self.cursor_for(key);
         let found = match self.newest_at(revision) {
             None => cursor.seek(key.prefix())?,
             // Versions sort newest first, so this lands on the newest one at or below `at`.
@@ -279,9 +287,11 @@ pub(super) struct Entry<'c> {
     pub meta: KeyMeta,
 }
 
-/// In the limits on the keys of a step, each 512 bytes of `key` count as one more key.
+/// In the limits on the keys of a step, this many bytes of a key count as one more key.
+pub(super) const KEY_BYTES_PER_STEP: u64 = 512;
+
 pub(super) fn extra_keys(key: &[u8]) -> u64 {
-    key.len() as u64 / 512
+    key.len() as u64 / KEY_BYTES_PER_STEP
 }
 
 pub(super) fn entry<'c>(cursor: &'c Cursor<'_>) -> Result<Entry<'c>, MvccError> {
@@ -367,6 +377,7 @@ impl<'a> Scan<'a> {
     fn enter_key(&mut self) -> bool {
         let key = self.cursor.key();
         if self.end.as_ref().is_some_and(|end| key >= end.prefix()) {
+            self.steps += extra_keys(key);
             return false;
         }
         self.is_paused = self.steps >= self.steps_max;

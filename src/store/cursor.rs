@@ -4,6 +4,7 @@
 //! change meanwhile, because the cursor borrows the store.
 
 use super::cost;
+use super::limits::KEY_INLINE_MAX;
 use super::long_key::{is_long, search_key};
 use super::meta::Root;
 use super::node::{FLAG_OVERFLOW, Node, Parts, Slot};
@@ -27,6 +28,7 @@ pub struct Cursor<'a> {
     /// copied from the entry's overflow pages if it is too long for a leaf.
     key: SmallVec<[u8; 96]>,
     has_long_key: bool,
+    loads_long_keys: bool,
     reads_ahead: bool,
     /// The index of the first leaf that has not yet been requested from the disk in advance. It is an index among the
     /// children of the current leaf's parent.
@@ -60,6 +62,7 @@ impl<'a> Cursor<'a> {
             position: Position::BeforeFirst,
             key: SmallVec::new(),
             has_long_key: false,
+            loads_long_keys: true,
             reads_ahead: false,
             ahead_until: 0,
         }
@@ -70,6 +73,12 @@ impl<'a> Cursor<'a> {
     /// startup.
     pub fn read_ahead(&mut self) {
         self.reads_ahead = true;
+    }
+
+    /// Prepares a search for keys of `len` bytes. If those fit into a node, the cursor shows only the stand-in of a long key.
+    #[inline]
+    pub(crate) fn expect_len(&mut self, len: usize) {
+        self.loads_long_keys = len > KEY_INLINE_MAX;
     }
 
     /// Requests the upcoming leaves from the disk, if needed, when the cursor moves forward to child `index` of `node`.
@@ -420,7 +429,11 @@ impl<'a> Cursor<'a> {
         self.key.truncate(leaf.prefix_len());
         append(&mut self.key, leaf.leaf_suffix(slot));
         self.position = Position::On { leaf, index, slot };
-        if is_long(&self.key) { self.take_long_key(leaf, slot) } else { Ok(()) }
+        if is_long(&self.key) && self.loads_long_keys {
+            self.take_long_key(leaf, slot)
+        } else {
+            Ok(())
+        }
     }
 
     /// Loads the full key of the current entry from the entry's overflow pages. Used for a key that is too long for a

@@ -197,3 +197,14 @@ fn one_long_key_does_not_make_all_large_ranges_count_as_long() {
     (0..20).for_each(|_| flood.call(0, TXN, &comparing("key/", 1)));
     assert_eq!(flood.fixture.server.core.proposals.len(), 20);
 }
+
+#[test]
+fn compares_of_keys_before_a_long_one_make_no_long_iteration() {
+    for range_end in ["", "key/!"] {
+        let mut flood = with_long_keys(1);
+        let (key, range_end) = ("key/".into(), range_end.into());
+        let compare = vec![Compare { key, range_end, ..Default::default() }; 900];
+        let success = vec![op(Request::RequestPut(put("own", Vec::new())))];
+        flood.time(0, TXN, &TxnRequest { compare, success, ..Default::default() });
+    }
+}
