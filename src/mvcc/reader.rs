@@ -324,7 +324,8 @@ pub(super) struct Scan<'a> {
 impl<'a> Scan<'a> {
     fn new(view: View<'a>, interval: Interval<'_>, at: Option<Revision>) -> Scan<'a> {
         let (start, end) = interval.bounds();
-        let cursor = view.cursor(KEY);
+        let mut cursor = view.cursor(KEY);
+        end.iter().for_each(|end| cursor.expect_len(end.prefix().len()));
         let (group, steps_max) = (KeyBuf::empty(), u64::MAX);
         Scan {
             cursor,
@@ -372,6 +373,15 @@ impl<'a> Scan<'a> {
         entry(&self.cursor)
     }
 
+    /// Completes a move of the cursor. A long key is read only if it is in the range.
+    #[inline]
+    fn arrive(&mut self, found: bool) -> Result<bool, MvccError> {
+        if let Some(end) = &self.end {
+            self.cursor.load_key_below(end.prefix())?;
+        }
+        Ok(found)
+    }
+
     /// Whether the scan may examine the key that the cursor has just reached.
     #[inline]
     fn enter_key(&mut self) -> bool {
@@ -394,7 +404,7 @@ impl<'a> Scan<'a> {
             self.started = true;
             self.cursor.seek_counted(self.start.prefix())?
         };
-        Ok(found && self.enter_key())
+        Ok(self.arrive(found)? && self.enter_key())
     }
 
     fn next_at(&mut self, at: Revision) -> Result<bool, MvccError> {
@@ -404,12 +414,12 @@ impl<'a> Scan<'a> {
             self.started = true;
             self.cursor.seek(self.start.prefix())?
         };
-        while found && self.enter_key() {
+        while self.arrive(found)? && self.enter_key() {
             let (prefix, revision) = split_key(&self.cursor)?;
             if revision > at {
                 self.group.set_prefix(prefix);
                 found = self.skip_newer(at)?;
-                if !found || !self.cursor.key().starts_with(self.group.prefix()) {
+                if !found || !self.is_in_group() {
                     continue;
                 }
             }
@@ -425,15 +435,17 @@ impl<'a> Scan<'a> {
     /// Moves past the versions of `group` that are newer than `at`.
     fn skip_newer(&mut self, at: Revision) -> Result<bool, MvccError> {
         for _ in 0..STEPS_MAX {
-            if !self.cursor.next()? {
-                return Ok(false);
-            }
-            let (prefix, revision) = split_key(&self.cursor)?;
-            if revision <= at || prefix != self.group.prefix() {
-                return Ok(true);
+            let found = self.cursor.next()?;
+            if !self.arrive(found)? || !self.is_in_group() || split_key(&self.cursor)?.1 <= at {
+                return Ok(found);
             }
         }
-        Ok(self.cursor.seek_forward(self.group.version(at))?)
+        let found = self.cursor.seek_forward(self.group.version(at))?;
+        self.arrive(found)
+    }
+
+    fn is_in_group(&self) -> bool {
+        self.cursor.key().starts_with(self.group.prefix())
     }
 
     /// Moves past all versions of the cursor's current key.
@@ -441,11 +453,9 @@ impl<'a> Scan<'a> {
         let (prefix, _) = split_key(&self.cursor)?;
         self.group.set_prefix(prefix);
         for _ in 0..STEPS_MAX {
-            if !self.cursor.next()? {
-                return Ok(false);
-            }
-            if !self.cursor.key().starts_with(self.group.prefix()) {
-                return Ok(true);
+            let found = self.cursor.next()?;
+            if !self.arrive(found)? || !self.is_in_group() {
+                return Ok(found);
             }
         }
         Ok(self.cursor.seek_forward(self.group.after())?)

@@ -75,10 +75,23 @@ impl<'a> Cursor<'a> {
         self.reads_ahead = true;
     }
 
-    /// Prepares a search for keys of `len` bytes. If those fit into a node, the cursor shows only the stand-in of a long key.
+    /// Prepares comparisons with a key of `len` bytes. If that fits into a node, the cursor shows only the stand-in of a long key.
     #[inline]
     pub(crate) fn expect_len(&mut self, len: usize) {
         self.loads_long_keys = len > KEY_INLINE_MAX;
+    }
+
+    /// Reads the current key if only its stand-in is shown, and it is below `end`. That must fit into a node.
+    #[inline]
+    pub(crate) fn load_key_below(&mut self, end: &[u8]) -> Result<(), Corruption> {
+        match self.position {
+            Position::On { leaf, slot, .. }
+                if is_long(&self.key) && !self.has_long_key && &self.key[..] < end =>
+            {
+                self.take_long_key(leaf, slot)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Requests the upcoming leaves from the disk, if needed, when the cursor moves forward to child `index` of `node`.

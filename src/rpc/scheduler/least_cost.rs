@@ -30,6 +30,8 @@ const EXAMINED_KEYS: u64 = 2_000;
 const TRIED_KEYS: u64 = 500;
 /// This many ranges and values are looked up. Each further one has an unknown cost.
 const LOOKUPS_MAX: u32 = 256;
+/// The lookups also end at this cost, because one with a long key reads its neighbours.
+const LOOKUPS_COST_MAX: u64 = 4_000_000;
 /// The worst case counts with this fraction. So a full write window takes about two seconds at worst.
 const WORST_CASE_SHARE: u64 = 256;
 /// If the flow's last writes were cheap, the window has room for this many, whatever their worst case.
@@ -48,6 +50,8 @@ struct Estimator<'r> {
     steps: u64,
     keys_left: u64,
     lookups: u32,
+    /// The store's cost at which the lookups end.
+    cost_max: u64,
 }
 
 /// The cost in the applied state, and the highest one for any result of the compares.
@@ -61,8 +65,9 @@ impl Estimator<'_> {
     fn of(applier: &Applier, write: &Write, worst_max: u64) -> u64 {
         let reader = applier.mvcc.reader(applier.store.view());
         let before = applier.store.cost();
+        let cost_max = before + LOOKUPS_COST_MAX;
         let mut estimator =
-            Estimator { reader, steps: TRIED_KEYS, keys_left: EXAMINED_KEYS, lookups: 0 };
+            Estimator { reader, steps: TRIED_KEYS, keys_left: EXAMINED_KEYS, lookups: 0, cost_max };
         let rest = match write {
             Write::Keys(request) => {
                 let Cost { now, worst } = estimator.request(request);
@@ -143,7 +148,8 @@ impl Estimator<'_> {
 
     fn look_up(&mut self, cost: impl FnOnce(&Reader<'_>) -> u64) -> u64 {
         self.lookups += 1;
-        if self.lookups > LOOKUPS_MAX { limits::UNKNOWN_WRITE_COST } else { cost(&self.reader) }
+        let is_over = self.lookups > LOOKUPS_MAX || self.reader.view().cost() > self.cost_max;
+        if is_over { limits::UNKNOWN_WRITE_COST } else { cost(&self.reader) }
     }
 }
 

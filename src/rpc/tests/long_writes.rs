@@ -200,11 +200,15 @@ fn one_long_key_does_not_make_all_large_ranges_count_as_long() {
 
 #[test]
 fn compares_of_keys_before_a_long_one_make_no_long_iteration() {
-    for range_end in ["", "key/!"] {
+    // Only a long bound needs the whole key to be read.
+    let long = format!("key/!{:4000}", "");
+    for (range_end, count) in [("", 900), ("key/!", 900), (&long, 200)] {
         let mut flood = with_long_keys(1);
-        let (key, range_end) = ("key/".into(), range_end.into());
-        let compare = vec![Compare { key, range_end, ..Default::default() }; 900];
+        let (key, is_long) = ("key/".into(), range_end == long);
+        let compare = Compare { key, range_end: range_end.to_owned().into(), ..Default::default() };
         let success = vec![op(Request::RequestPut(put("own", Vec::new())))];
-        flood.time(0, TXN, &TxnRequest { compare, success, ..Default::default() });
+        let txn = TxnRequest { compare: vec![compare; count], success, ..Default::default() };
+        let iterations = flood.time(0, TXN, &txn);
+        assert_eq!(iterations > 5, is_long, "{iterations}");
     }
 }
