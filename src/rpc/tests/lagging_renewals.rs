@@ -230,3 +230,25 @@ fn poll_ends_although_a_response_takes_longer_than_its_retry() {
     assert_eq!(trio.clients[at].status(stream), (Some("0"), ""));
     assert_eq!(trio.members[at].server.node().unapplied(), 2);
 }
+
+#[test]
+fn renewal_does_not_pass_an_expiry_that_a_former_leader_has_proposed() {
+    let World { mut trio, root, user } = World::new(true);
+    let (former, at) = (trio.leader, trio.follower);
+    trio.lags = false;
+    let remaining_s = |it: &super::fixture::Fixture| {
+        it.server.node().applier.lessor.remaining_s(crate::lease::LeaseId(LEASE), it.now_ms)
+    };
+    while remaining_s(&trio.members[former]) > Some(0) {
+        trio.pass(100);
+    }
+    (0..3).for_each(|member| trio.slow_down(member));
+    trio.propose_long(Vec::new());
+    trio.pass(1_200);
+    let request = pb::MoveLeaderRequest { target_id: trio.members[at].id };
+    trio.ok(former, "Maintenance/MoveLeader", &root, &request);
+    let stream = trio.open(at, "Lease/LeaseKeepAlive", &user);
+    trio.send(at, stream, &pb::LeaseKeepAliveRequest { id: LEASE }, true);
+    trio.pass(4_000);
+    assert_eq!(trio.clients[at].answers[&stream].message::<pb::LeaseKeepAliveResponse>().ttl, 0);
+}
