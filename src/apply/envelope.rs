@@ -209,7 +209,7 @@ pub(crate) fn members_of_exact_grant(entry: &[u8]) -> Option<Vec<u64>> {
     Some(ids.iter().copied().map(u64::from_le_bytes).collect())
 }
 
-pub(super) fn is_exact_grant(entry: &[u8]) -> bool {
+pub(crate) fn is_exact_grant(entry: &[u8]) -> bool {
     field_of(entry, EXACT_GRANT_FIELD).is_some()
 }
 

@@ -14,7 +14,7 @@ use crate::apply::envelope::{self, Kind, LevelSetRequest, Request};
 use crate::node::limits::VERSION_CHECK_MS;
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason, cluster::members};
-use crate::raft::{Entry, EntryKind, NodeId};
+use crate::raft::{self, Entry, EntryKind, NodeId};
 use crate::version::{self, TooOld};
 
 /// The highest cluster feature level (the version of the rules for applying entries) that this release supports.
@@ -30,6 +30,8 @@ pub(in crate::node) struct Levels {
     supported: BTreeMap<NodeId, (u16, u64)>,
     /// Whether the roles need exact grants, and the auth revision at which that was examined.
     needs_exact_grants: (bool, u64),
+    /// The index of the last exact grant that has caused a warning.
+    withheld: u64,
 }
 
 impl Node {
@@ -70,6 +72,28 @@ impl Node {
                 || self.applier.cluster.members().any(|member| !known.contains(&member.id))
                 || self.is_changing_members()
         })
+    }
+
+    /// Whether `message` would give an exact grant to a member that has moved to etcd since. That one gets a snapshot instead.
+    #[inline]
+    pub(in crate::node) fn withholds_exact_grant(&mut self, message: &raft::Message) -> bool {
+        let raft::Body::Append { entries, .. } = &message.body else { return false };
+        if !self.is_etcd(message.to) {
+            return false;
+        }
+        let is_exact =
+            |it: &&Entry| it.kind == EntryKind::Normal && envelope::is_exact_grant(&it.data);
+        let Some(grant) = entries.iter().find(is_exact).map(|it| it.index.0) else { return false };
+        if grant <= self.applier.applied_index() {
+            self.raft.send_snapshot_to(message.to);
+        } else if std::mem::replace(&mut self.background.checks.levels.withheld, grant) != grant {
+            tracing::warn!(
+                member = %format_args!("{:x}", message.to.0),
+                remedy = "if writes do not resume, start the other members, or run this one with ringd once more",
+                "an etcd member gets no entries until the ringd members have committed a grant of a permission"
+            );
+        }
+        true
     }
 
     pub(in crate::node) fn is_changing_members(&self) -> bool {

@@ -188,3 +188,27 @@ fn grants_are_exact_only_from_the_level_that_all_members_support() {
         assert_eq!(node.raft().unapplied().count() > before, is_appended);
     }
 }
+
+#[test]
+fn member_that_has_moved_to_etcd_gets_a_snapshot_in_place_of_an_exact_grant() {
+    let mut net = Net::of(3);
+    // A leader ignores an etcd member that has never published its URLs.
+    (1..=3).for_each(|id| net.node(id).options.client_urls = vec![format!("http://c{id}")]);
+    let (leader, follower) = (net.leader(), net.follower());
+    net.run(3_000);
+    net.isolate(follower);
+    let node = net.node(leader);
+    let (id, kind) = (node.fresh_id(), crate::auth::Kind::RoleGrantPermission as u32);
+    let mut entry = envelope::wrap_for(envelope::NOBODY, id, kind, b"");
+    envelope::mark_exact_grant(&mut entry, 1..=3);
+    node.submit(id, EntryKind::Normal, entry.into()).unwrap();
+    let grant = node.raft().unapplied().last().unwrap().clone();
+    net.until("the grant", |net| net.outcome(leader, id).is_some());
+    net.heal();
+    net.until("a snapshot", |net| {
+        let now_ms = net.node(leader).now_ms();
+        net.node(leader).receive(NodeId(follower), PeerMessage::IsEtcd { release: (3, 7) }, now_ms);
+        assert!(net.node(follower).raft().last_index() < grant.index);
+        net.node(leader).raft().pending_snapshot(NodeId(follower)) >= Some(grant.index)
+    });
+}
