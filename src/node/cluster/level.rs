@@ -89,7 +89,7 @@ impl Node {
         } else if std::mem::replace(&mut self.background.checks.levels.withheld, grant) != grant {
             tracing::warn!(
                 member = %format_args!("{:x}", message.to.0),
-                remedy = "if writes do not resume, start the other members, or run this one with ringd once more",
+                remedy = "if writes do not resume, start the other ringd members; if there are none, stop this leader for ten seconds",
                 "an etcd member gets no entries until the ringd members have committed a grant of a permission"
             );
         }

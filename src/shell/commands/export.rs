@@ -64,8 +64,8 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
     }
     if let Some(entry) = node.raft().unapplied().find(|it| entries::is_only_for_ringd(it)) {
         return Err(format!(
-            "{}: entry {} grants a permission, and is not known to be committed; etcd could apply it differently. Run \
-             this member with ringd and a majority once more, and stop it with SIGTERM",
+            "{}: entry {} grants a permission, and is not known to be committed; etcd could apply it differently. Start \
+             all members with ringd once more, stop them with SIGTERM, and export all of them again",
             data_dir.display(),
             entry.index
         ));
