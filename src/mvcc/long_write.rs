@@ -15,7 +15,7 @@ use crate::store::Store;
 const DELETED_KEY_WEIGHT: u64 = 4;
 /// A put with `ignore_value` copies a value of any size.
 const KEPT_VALUE_WEIGHT: u64 = 128;
-/// A value, or a key that is longer still, also weighs 1 for each this many bytes.
+/// Values and long keys also weigh 1 for each this many bytes.
 const BYTES_PER_WEIGHT: u64 = 2 << 10;
 
 /// A request that may change many keys.

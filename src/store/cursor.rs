@@ -81,7 +81,7 @@ impl<'a> Cursor<'a> {
         self.loads_long_keys = len > KEY_INLINE_MAX;
     }
 
-    /// Reads the current key if only its stand-in is shown, and it is below `end`. That must fit into a node.
+    /// Reads the whole current key if the cursor has only its stand-in, and the key is below `end`.
     #[inline]
     pub(crate) fn load_key_below(&mut self, end: &[u8]) -> Result<(), Corruption> {
         match self.position {

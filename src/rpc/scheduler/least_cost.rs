@@ -32,7 +32,7 @@ const TRIED_KEYS: u64 = 500;
 const LOOKUPS_MAX: u32 = 256;
 /// The lookups also end at this cost, because one with a long key reads its neighbours.
 const LOOKUPS_COST_MAX: u64 = 4_000_000;
-/// The worst case counts with this fraction. So a full write window takes about two seconds at worst.
+/// The worst case counts with this fraction.
 const WORST_CASE_SHARE: u64 = 256;
 /// If the flow's last writes were cheap, the window has room for this many, whatever their worst case.
 const CHEAP_WRITES_MIN: u64 = 48;
