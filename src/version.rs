@@ -21,7 +21,7 @@ pub const RINGD_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// A feature level is the version of the rules for applying log entries, and is part of the replicated state. All
 /// members must apply an entry identically, so a release that changes an entry's effect must introduce a new level.
 /// Level 1 is the behaviour of git commit 0a01d17.
-pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0"), (3, "0.3.0"), (4, "0.4.0")];
+pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0"), (3, "0.3.0")];
 
 /// The highest cluster feature level (version of the rules for applying log entries) that this release supports.
 pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
@@ -42,14 +42,6 @@ pub const COMPRESSION: u16 = 3;
 /// The highest cluster feature level without compression. Members announce it when they connect, whatever their flags
 /// are. A member that compresses then tells the leader that it wants a higher level.
 pub(crate) const UNCOMPRESSED: u16 = COMPRESSION - 1;
-
-/// The first cluster feature level at which a grant replaces every permission with its range.
-pub(crate) const EXACT_GRANTS: u16 = 4;
-
-/// The level of a cluster whose roles need no exact grants.
-pub(crate) fn usual_level(compresses: bool) -> u16 {
-    if compresses { COMPRESSION } else { UNCOMPRESSED }
-}
 
 /// Parses the major and minor number of an etcd version.
 pub fn minor_of(version: &str) -> Option<(u16, u16)> {

@@ -154,12 +154,8 @@ impl Applier {
     ) -> Result<Reply, ApplyError> {
         let before = self.auth.visited();
         let result = match request {
-            auth::Request::RoleGrantPermission(grant) if envelope::is_exact_grant(entry) => {
-                // The proposer has checked the size, but perhaps with an old state.
-                match self.auth.would_be_too_large(request, true) {
-                    true => Err(auth::AuthError::NameTooLong),
-                    false => self.auth.grant_exactly(grant).map(|()| Vec::new()),
-                }
+            auth::Request::RoleRevokePermission(revoke) if envelope::precedes_grant(entry) => {
+                self.auth.begin_replacement(revoke).map(|()| Vec::new())
             }
             _ => self.auth.apply(request, self.applied_index, now_ms),
         };

@@ -85,8 +85,8 @@ pub(super) const START_FIELD: u32 = 2010;
 pub(super) const SETTLED_FIELD: u32 = 2011;
 /// The field of an entry that says whether the backup is encrypted (`apply::encryption`).
 pub(super) const ENCRYPTION_FIELD: u32 = 2012;
-/// The field of a grant that replaces every permission with its range. etcd would ignore it.
-const EXACT_GRANT_FIELD: u32 = 2013;
+/// The field of a revocation that the leader has put before a grant (`node::requests::grants`).
+const PRECEDES_GRANT_FIELD: u32 = 2013;
 /// Number of the protobuf field that tells why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;
@@ -197,20 +197,17 @@ pub(crate) fn is_alarm(entry: &[u8]) -> bool {
     request_of(entry, Kind::Alarm).is_some()
 }
 
-/// `members` are those that the proposer knows to run ringd.
-pub(crate) fn mark_exact_grant(entry: &mut Vec<u8>, members: impl Iterator<Item = u64>) {
-    let ids = Vec::from_iter(members.flat_map(u64::to_le_bytes));
-    prost::encoding::bytes::encode(EXACT_GRANT_FIELD, &ids, entry);
+/// Whether an entry grants a permission, without decoding its request.
+pub(crate) fn is_grant(entry: &[u8]) -> bool {
+    field_of(entry, auth::Kind::RoleGrantPermission as u32).is_some()
 }
 
-/// The members that the mark of an exact grant names. `None` for all other entries.
-pub(crate) fn members_of_exact_grant(entry: &[u8]) -> Option<Vec<u64>> {
-    let (ids, _) = field_of(entry, EXACT_GRANT_FIELD)?.as_chunks();
-    Some(ids.iter().copied().map(u64::from_le_bytes).collect())
+pub(crate) fn mark_precedes_grant(entry: &mut Vec<u8>) {
+    prost::encoding::bytes::encode(PRECEDES_GRANT_FIELD, &Vec::new(), entry);
 }
 
-pub(crate) fn is_exact_grant(entry: &[u8]) -> bool {
-    field_of(entry, EXACT_GRANT_FIELD).is_some()
+pub(super) fn precedes_grant(entry: &[u8]) -> bool {
+    field_of(entry, PRECEDES_GRANT_FIELD).is_some()
 }
 
 /// Why a member has made a request of its own.

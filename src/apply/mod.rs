@@ -353,6 +353,7 @@ impl Applier {
         if let Some(long) = self.long.take() {
             return self.apply_slice(long, (index, term), slices, observe);
         }
+        self.auth.end_replacement();
         if data.is_empty() {
             self.advance(index, term);
             // The empty entry that a new leader appends to find out what is committed.

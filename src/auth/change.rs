@@ -9,7 +9,6 @@ use sha2::{Digest, Sha256};
 
 use super::limits::RECORD_BYTES_MAX;
 use super::password;
-use super::permissions::is_valid;
 use super::{
     Auth, AuthError, ENABLED, Identity, NAME_BYTES_MAX, REVISION, ROLE, ROOT, Record, Request,
     USER, User,
@@ -299,6 +298,7 @@ impl Auth {
         let role = authpb::Role { name: name.clone().into(), key_permission: Vec::new() };
         self.roles.insert(name.clone(), role);
         self.save_role(&name);
+        self.refresh_holders(&name);
         self.commit();
         tracing::info!(role_name = name, "created a role");
         Ok(())
@@ -325,116 +325,18 @@ impl Auth {
         Ok(())
     }
 
-    fn grant_permission(
-        &mut self,
-        request: &AuthRoleGrantPermissionRequest,
-    ) -> Result<(), AuthError> {
-        let given = request.perm.as_ref().ok_or(AuthError::PermissionNotGiven)?;
-        if !is_valid(&given.key, &given.range_end) {
-            return Err(AuthError::InvalidManagement);
-        }
-        let role = self.roles.get_mut(&request.name).ok_or(AuthError::RoleNotFound)?;
-        let granted = &mut role.key_permission;
-        // As in etcd, only the first permission with this start key is compared. See `Auth::grant_exactly`.
-        let at = granted.partition_point(|permission| permission.key < given.key);
-        match granted.get_mut(at) {
-            Some(same) if same.key == given.key && same.range_end == given.range_end => {
-                same.perm_type = given.perm_type;
-            }
-            _ => {
-                // A slice would keep the whole message with the entry alive.
-                let [key, range_end] =
-                    [&given.key, &given.range_end].map(|it| Bytes::copy_from_slice(it));
-                granted.push(authpb::Permission { key, range_end, ..*given });
-                // The sort must be stable, so that permissions with the same start key stay in the order of their
-                // grants.
-                granted.sort_by(|one, other| one.key.cmp(&other.key));
-            }
-        }
-        self.save_grant(&request.name);
-        Ok(())
-    }
-
-    /// Applies a grant so that its range is listed once. etcd can keep the earlier type too, and with it its rights.
-    pub(crate) fn grant_exactly(
-        &mut self,
-        request: &AuthRoleGrantPermissionRequest,
-    ) -> Result<(), AuthError> {
-        if let (Some(role), Some(given)) = (self.roles.get_mut(&request.name), &request.perm)
-            && is_valid(&given.key, &given.range_end)
-            && let Some(first) = role.key_permission.iter().position(|it| is_same_range(it, given))
-        {
-            let mut later = role.key_permission.split_off(first + 1);
-            later.retain(|it| !is_same_range(it, given));
-            role.key_permission[first].perm_type = given.perm_type;
-            role.key_permission.append(&mut later);
-            self.save_grant(&request.name);
-            return Ok(());
-        }
-        self.grant_permission(request)
-    }
-
-    /// Whether a request would make a role or a user too large.
-    pub(crate) fn would_be_too_large(&self, request: &Request, is_exact: bool) -> bool {
-        let bytes = match request {
-            Request::RoleGrantPermission(AuthRoleGrantPermissionRequest {
-                name,
-                perm: Some(given),
-            }) => {
-                let role = self.roles.get(name);
-                let replaces = |role: &authpb::Role| {
-                    let same_key = role.key_permission.iter().filter(|it| it.key == given.key);
-                    let mut compared = same_key.take(if is_exact { usize::MAX } else { 1 });
-                    compared.any(|it| it.range_end == given.range_end)
-                };
-                role.filter(|role| !replaces(role))
-                    .map(|role| role.encoded_len() + given.encoded_len())
+    /// Whether a request would make a role or a user too large. `replaces`: whether a revocation precedes a grant if needed.
+    pub(crate) fn would_be_too_large(&self, request: &Request, replaces: bool) -> bool {
+        match request {
+            Request::RoleGrantPermission(grant) => {
+                grant.perm.as_ref().is_some_and(|it| self.would_outgrow(&grant.name, it, replaces))
             }
             Request::UserGrantRole(grant) => {
                 let user = self.users.get(&grant.user).filter(|user| !user.has_role(&grant.role));
-                user.map(|user| user.stored.encoded_len() + grant.role.len())
+                user.is_some_and(|it| it.stored.encoded_len() + grant.role.len() > RECORD_BYTES_MAX)
             }
-            _ => None,
-        };
-        bytes.is_some_and(|bytes| bytes > RECORD_BYTES_MAX)
-    }
-
-    /// Whether etcd's way to apply a grant would keep another type for its range.
-    pub(crate) fn keeps_other_type(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
-        self.roles.get(&request.name).zip(request.perm.as_ref()).is_some_and(|(role, given)| {
-            let mut later = role.key_permission.iter().filter(|it| it.key == given.key).skip(1);
-            later.any(|it| it.range_end == given.range_end && it.perm_type != given.perm_type)
-        })
-    }
-
-    /// Whether a role has two permissions that begin at the same key. Only then can [`Auth::grant_exactly`] differ.
-    pub(crate) fn has_shared_keys(&self) -> bool {
-        let mut pairs = self.roles.values().flat_map(|role| role.key_permission.windows(2));
-        pairs.any(|pair| pair[0].key == pair[1].key)
-    }
-
-    fn save_grant(&mut self, role: &str) {
-        self.save_role(role);
-        self.commit();
-        tracing::info!(role_name = role, "granted/updated a permission to a role");
-    }
-
-    fn revoke_permission(
-        &mut self,
-        request: &AuthRoleRevokePermissionRequest,
-    ) -> Result<(), AuthError> {
-        let role = self.roles.get_mut(&request.role).ok_or(AuthError::RoleNotFound)?;
-        let before = role.key_permission.len();
-        role.key_permission.retain(|permission| {
-            permission.key != request.key || permission.range_end != request.range_end
-        });
-        if role.key_permission.len() == before {
-            return Err(AuthError::PermissionNotGranted);
+            _ => false,
         }
-        self.save_role(&request.role);
-        self.commit();
-        tracing::info!(role_name = request.role, "revoked a permission on range");
-        Ok(())
     }
 
     /// Returns the names of the users who have `role`.
@@ -451,25 +353,24 @@ impl Auth {
         self.records.push(Record { key, value: Some(user.stored.encode_to_vec()) });
     }
 
-    fn save_role(&mut self, name: &str) {
+    pub(super) fn save_role(&mut self, name: &str) {
         let Some(role) = self.roles.get(name) else { return };
         let key = [ROLE, name.as_bytes()].concat();
         self.records.push(Record { key, value: Some(role.encode_to_vec()) });
-        // Each user caches the merged permissions of their roles.
-        self.holders(name).iter().for_each(|user| self.refresh(user));
+    }
+
+    /// Updates the merged permissions that each user of `role` caches.
+    pub(super) fn refresh_holders(&mut self, role: &str) {
+        self.holders(role).iter().for_each(|user| self.refresh(user));
     }
 
     /// Completes a change to users, roles or auth settings: increments the auth revision, and queues the new revision
     /// to be persisted.
-    fn commit(&mut self) {
+    pub(super) fn commit(&mut self) {
         self.revision += 1;
         let value = Some(self.revision.to_be_bytes().to_vec());
         self.records.push(Record { key: REVISION.to_vec(), value });
     }
-}
-
-fn is_same_range(one: &authpb::Permission, other: &authpb::Permission) -> bool {
-    one.key == other.key && one.range_end == other.range_end
 }
 
 fn check_name(name: &str) -> Result<(), AuthError> {

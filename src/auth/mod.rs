@@ -19,6 +19,7 @@ pub mod access;
 mod change;
 mod der;
 mod error;
+mod grants;
 pub mod jwt;
 mod limits;
 pub mod password;
@@ -35,6 +36,7 @@ pub use change::encode_hash;
 pub use error::AuthError;
 pub use limits::NAME_BYTES_MAX;
 pub use permissions::Right;
+pub(crate) use permissions::is_valid;
 pub use request::{Kind, Request};
 pub use tokens::{TOKEN_TTL_MS, Tokens};
 
@@ -102,6 +104,8 @@ pub struct Auth {
     records: Vec<Record>,
     /// The users and permissions that changes have visited.
     visited: u64,
+    /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the next entry.
+    replacing: Option<String>,
 }
 
 impl Default for Auth {
@@ -114,6 +118,7 @@ impl Default for Auth {
             tokens: Tokens::default(),
             records: Vec::new(),
             visited: 0,
+            replacing: None,
         }
     }
 }

@@ -236,17 +236,8 @@ fn to_v3_request(effect: V2Effect) -> (Kind, Vec<u8>) {
     }
 }
 
-/// Whether etcd could apply `entry` with another effect than ringd. It must then never get that entry.
-pub(crate) fn is_only_for_ringd(entry: &Entry) -> bool {
-    entry.kind == EntryKind::Normal && envelope::is_exact_grant(&entry.data)
-}
-
-/// Converts a ringd log entry to etcd's format, for an etcd member whose (major, minor) version is `release`. Fails also for
-/// an entry that etcd would apply differently.
+/// Converts a ringd log entry to etcd's format, for an etcd member whose (major, minor) version is `release`.
 pub fn give_back_to(release: (u16, u16), entry: &Entry) -> Result<messages::Entry, Unreadable> {
-    if is_only_for_ringd(entry) {
-        return Err(Unreadable);
-    }
     let mut given = give_back(entry)?;
     // An older member waits for exactly the v2 request that it proposed, and does not become ready without it.
     if release <= LAST_WITH_V2

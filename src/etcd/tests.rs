@@ -279,18 +279,3 @@ fn v3_request_that_publishes_client_urls_updates_the_member_list() {
     assert_eq!(entries::apply_to_members(&entry, &mut cluster), Ok(None));
     assert_eq!(cluster.member(1).unwrap().client_urls, client_urls);
 }
-
-#[test]
-fn exact_grant_is_not_converted_for_etcd() {
-    use crate::apply::envelope::{NOBODY, mark_exact_grant, wrap_for};
-    use crate::raft::{Entry, LogIndex, Term};
-    const ROLE_GRANT_PERMISSION: u32 = 1203;
-    let is_converted = |data: &[u8]| {
-        let (term, index, data) = (Term(1), LogIndex(2), data.to_vec().into());
-        entries::give_back_to((3, 7), &Entry { term, index, kind: EntryKind::Normal, data }).is_ok()
-    };
-    let mut grant = wrap_for(NOBODY, 1, ROLE_GRANT_PERMISSION, b"");
-    assert!(is_converted(&grant));
-    mark_exact_grant(&mut grant, 1..=3);
-    assert!(!is_converted(&grant));
-}

@@ -80,7 +80,7 @@ impl Settings {
 
     /// The level at which a new cluster of one member begins. The highest would end the way back to release 0.2.0.
     pub(super) fn founding_level(&self) -> u16 {
-        self.level_max.min(version::usual_level(self.compression))
+        if self.compression { self.level_max } else { self.level_max.min(version::UNCOMPRESSED) }
     }
 }
 

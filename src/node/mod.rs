@@ -527,7 +527,6 @@ impl Node {
                 match message.body {
                     // Raft only asks for a snapshot. The `snapshot` module transfers the data.
                     raft::Body::Snapshot { .. } => self.want_snapshot(message.to),
-                    _ if self.withholds_exact_grant(&message) => {}
                     _ => self.messages.push((message.to, PeerMessage::Raft(message))),
                 }
             }

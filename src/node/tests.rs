@@ -17,6 +17,7 @@ mod encryption;
 mod failover;
 mod fixture;
 mod flow_control;
+mod grants;
 mod histories;
 mod ids;
 mod leases;

@@ -253,6 +253,17 @@ impl Raft {
         Ok(self.append_entry(EntryKind::Normal, data))
     }
 
+    /// Appends both entries, or none. Returns the index of the second one.
+    pub(crate) fn propose_pair(
+        &mut self,
+        first: Bytes,
+        second: Bytes,
+    ) -> Result<LogIndex, ProposeError> {
+        self.check_can_propose(first.len() + Entry::OVERHEAD_BYTES + second.len())?;
+        self.append_entry(EntryKind::Normal, first);
+        Ok(self.append_entry(EntryKind::Normal, second))
+    }
+
     /// Reports that the caller has applied all entries up to `index`.
     pub fn applied(&mut self, index: LogIndex) {
         if let Some(open) = self.open_conf_change {

@@ -279,9 +279,9 @@ impl Core {
         self.node.applier.auth.is_enabled()
     }
 
-    /// The current auth revision; 0 while auth is disabled.
+    /// The auth revision of the permissions that are in effect; 0 while auth is disabled.
     pub(super) fn auth_revision(&self) -> u64 {
-        if self.is_auth_enabled() { self.node.applier.auth.revision() } else { 0 }
+        if self.is_auth_enabled() { self.node.applier.auth.effective_revision() } else { 0 }
     }
 
     /// Returns the credentials (auth token, client certificate name) that came with a call. They are empty while auth

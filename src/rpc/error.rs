@@ -75,7 +75,6 @@ errors! {
     TOO_MANY_LEARNERS, FailedPrecondition, "etcdserver: too many learner members in cluster";
     // etcd sends the code Unknown for this error too.
     NOT_ENOUGH_STARTED, Unknown, "etcdserver: re-configuration failed due to not enough started members";
-    GRANT_NOT_EXACT, FailedPrecondition, "ringd: not all members can replace this permission yet; revoke it first";
     UNHEALTHY, Unavailable, "etcdserver: unhealthy cluster";
     TIMEOUT_LEADER_FAILURE, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
     TIMEOUT_CONNECTION_LOST, Unavailable, "etcdserver: request timed out, possibly due to connection lost";

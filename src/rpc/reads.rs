@@ -3,12 +3,9 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use super::error::{self, RpcError};
 use super::services::auth::Login;
 use super::services::maintenance::Downgrade;
-use super::transport::backpressure::share::Share;
 use super::transport::connection::{Caller, ConnId, Connections};
 use super::unary::UnaryResult;
 use super::{Core, http, limits};
@@ -31,8 +28,6 @@ pub enum Read {
     LeaseKeys(Caller, LeaseTimeToLiveRequest, (i64, i64)),
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
-    /// The encoded request of a RoleGrantPermission call, and its part of `Scheduler::grants`.
-    Grant(Caller, Bytes, Share),
     LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
     /// An HTTP health check that needs a linearizable read. The `u64` is its deadline in milliseconds.
@@ -49,7 +44,6 @@ impl Read {
             | Read::LeaseTimeToLive(caller, _)
             | Read::LeaseKeys(caller, ..)
             | Read::Alarms(caller, _)
-            | Read::Grant(caller, ..)
             | Read::Downgrade(caller, _)
             | Read::LockOrElection(caller)
             | Read::RangeStream(caller)
@@ -103,8 +97,6 @@ pub struct Reads {
     /// Reads whose read index request was lost, and must be repeated. They are included in the read index request of
     /// the next event-loop iteration. Unlike newly arrived reads, they do not wake the event loop.
     lost: Vec<Read>,
-    /// Reads that are repeated after the next scan for timeouts.
-    delayed: Vec<Read>,
     /// The batches up to this ID have no reads left that may pass committed entries.
     passed: u64,
     /// The oldest later batch, and the time since which it is that.
@@ -128,14 +120,9 @@ impl Reads {
         Ok(())
     }
 
-    /// Repeats a read that has just been served, after a pause.
-    pub fn repeat_later(&mut self, read: Read) {
-        self.delayed.push(read);
-    }
-
     fn len(&self) -> usize {
         let asked: usize = self.asked.iter().map(|(_, reads)| reads.len()).sum();
-        self.new.len() + asked + self.lost.len() + self.delayed.len()
+        self.new.len() + asked + self.lost.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -149,7 +136,7 @@ impl Reads {
 
     /// Whether all read index requests have finished: none is outstanding, and none waits for a retry.
     pub fn none_in_flight(&self) -> bool {
-        self.asked.is_empty() && self.lost.is_empty() && self.delayed.is_empty()
+        self.asked.is_empty() && self.lost.is_empty()
     }
 
     /// Requests one read index for all reads that need one: newly arrived reads, and those whose earlier request was
@@ -185,7 +172,6 @@ impl Reads {
             late.extend(reads.extract_if(.., |read| read.deadline_ms() <= now_ms));
         }
         self.asked.retain(|(_, reads)| !reads.is_empty());
-        self.new.append(&mut self.delayed);
         late
     }
 }
@@ -269,15 +255,6 @@ impl Core {
             }
             Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
             Read::Login(caller, login) => return self.check_password(connections, caller, login),
-            Read::Grant(caller, message, _cost) if caller.waits(connections) => {
-                let credentials = &self.credentials(connections, caller);
-                let UnaryResult::Now(result) = self.propose_grant(credentials, caller, message)
-                else {
-                    return;
-                };
-                (caller, result)
-            }
-            Read::Grant(..) => return,
             Read::Downgrade(caller, asked) => {
                 return self.downgrade_now(connections, caller, asked);
             }

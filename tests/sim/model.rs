@@ -160,7 +160,7 @@ impl Model {
             removed: BTreeSet::new(),
             alarms: BTreeSet::new(),
             // A sole founder need not ask peers which level they support, so it starts at its own.
-            level: if voters == 1 { version::COMPRESSION } else { 1 },
+            level: if voters == 1 { version::LEVEL } else { 1 },
             digests: vec![Digest::EMPTY; 2],
             sizes: vec![(0, 0); 2],
         }

@@ -14,7 +14,7 @@ use crate::apply::envelope::{self, Kind, LevelSetRequest, Request};
 use crate::node::limits::VERSION_CHECK_MS;
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason, cluster::members};
-use crate::raft::{self, Entry, EntryKind, NodeId};
+use crate::raft::{Entry, EntryKind, NodeId};
 use crate::version::{self, TooOld};
 
 /// The highest cluster feature level (the version of the rules for applying entries) that this release supports.
@@ -28,10 +28,6 @@ pub(in crate::node) struct Levels {
     leader: Option<NodeId>,
     /// The highest cluster feature level that each peer supports, and the time in ms at which the peer announced it.
     supported: BTreeMap<NodeId, (u16, u64)>,
-    /// Whether the roles need exact grants, and the auth revision at which that was examined.
-    needs_exact_grants: (bool, u64),
-    /// The index of the last exact grant that has caused a warning.
-    withheld: u64,
 }
 
 impl Node {
@@ -59,76 +55,19 @@ impl Node {
         self.background.checks.levels.supported.remove(&id);
     }
 
-    /// Whether all members will apply a grant that replaces every permission with its range. An etcd member can join at
-    /// any level.
-    pub(crate) fn grants_exactly(&self) -> bool {
-        self.applier.level >= version::EXACT_GRANTS && !self.may_have_etcd_members()
-    }
-
-    /// Whether `entry` is an exact grant that could reach an etcd member. Its proposer may lag, so the leader decides.
-    pub(in crate::node) fn is_unsafe_grant(&self, entry: &[u8]) -> bool {
-        envelope::members_of_exact_grant(entry).is_some_and(|known| {
-            self.etcd_members() > 0
-                || self.applier.cluster.members().any(|member| !known.contains(&member.id))
-                || self.is_changing_members()
-        })
-    }
-
-    /// Whether `message` would give an exact grant to a member that has moved to etcd since. That one gets a snapshot instead.
-    #[inline]
-    pub(in crate::node) fn withholds_exact_grant(&mut self, message: &raft::Message) -> bool {
-        let raft::Body::Append { entries, .. } = &message.body else { return false };
-        if !self.is_etcd(message.to) {
-            return false;
-        }
-        let is_exact =
-            |it: &&Entry| it.kind == EntryKind::Normal && envelope::is_exact_grant(&it.data);
-        let Some(grant) = entries.iter().find(is_exact).map(|it| it.index.0) else { return false };
-        if grant <= self.applier.applied_index() {
-            self.raft.send_snapshot_to(message.to);
-        } else if std::mem::replace(&mut self.background.checks.levels.withheld, grant) != grant {
-            tracing::warn!(
-                member = %format_args!("{:x}", message.to.0),
-                remedy = "if writes do not resume, start the other ringd members; if there are none, stop this leader for ten seconds",
-                "an etcd member gets no entries until the ringd members have committed a grant of a permission"
-            );
-        }
-        true
-    }
-
     pub(in crate::node) fn is_changing_members(&self) -> bool {
         self.raft.unapplied().any(|entry| entry.kind == EntryKind::ConfChange)
-    }
-
-    /// Whether a member is known to run etcd or a release without exact grants.
-    pub(crate) fn has_members_without_exact_grants(&self) -> bool {
-        let is_member = |id: &u64| self.applier.cluster.member(*id).is_some();
-        self.etcd_members() > 0 || self.earlier_members().iter().any(is_member)
     }
 
     /// The highest cluster feature level that this member asks for. Each level ends the way back to a release, so it is
     /// asked for only if it brings something.
     fn wanted_level(&self) -> u16 {
-        let compresses = self.log.compression.is_enabled();
-        // The level of exact grants includes that of compression, which this member may have to prevent.
-        let may_rise = compresses || self.applier.level >= version::COMPRESSION;
-        let useful = match may_rise && self.background.checks.levels.needs_exact_grants.0 {
-            true => version::EXACT_GRANTS,
-            false => version::usual_level(compresses),
-        };
+        let useful =
+            if self.log.compression.is_enabled() { u16::MAX } else { version::UNCOMPRESSED };
         self.applier.options().level_max.min(useful)
     }
 
     pub(in crate::node) fn check_level(&mut self) {
-        let (auth, levels) = (&self.applier.auth, &mut self.background.checks.levels);
-        let (was_needed, revision) = levels.needs_exact_grants;
-        if !was_needed && revision != auth.revision() && self.applier.level < version::EXACT_GRANTS
-        {
-            levels.needs_exact_grants = (auth.has_shared_keys(), auth.revision());
-            if levels.needs_exact_grants.0 {
-                levels.next_ms = self.now_ms;
-            }
-        }
         let (leader, level) = (self.raft.leader(), self.wanted_level());
         let levels = &mut self.background.checks.levels;
         let is_due = levels.next_ms <= self.now_ms || levels.leader != leader;

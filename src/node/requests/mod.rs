@@ -6,6 +6,7 @@ pub(super) mod apply_loop;
 pub(super) mod audit;
 mod backlog;
 pub(super) mod delay_limit;
+mod grants;
 pub(super) mod ids;
 mod lease_expiry;
 pub(super) mod lease_requests;
@@ -23,6 +24,7 @@ use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
 use applied_poll::AppliedPolls;
 use backlog::Backlog;
+use grants::UnappliedGrants;
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
@@ -42,6 +44,7 @@ pub(super) struct Requests {
     last_read: u64,
     polls: AppliedPolls,
     pub proposals: Proposals,
+    grants: UnappliedGrants,
     /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
     pub outcome_costs: Vec<u64>,
     /// The apply cost so far of an entry that takes several turns.
@@ -75,6 +78,7 @@ impl Requests {
             last_read: 0,
             polls: AppliedPolls::default(),
             proposals: Proposals::default(),
+            grants: UnappliedGrants::default(),
             outcome_costs: Vec::new(),
             entry_cost: 0,
             slices: APPLY_SLICES,

@@ -326,11 +326,8 @@ impl Node {
         if entry.len() > self.options.request_bytes_max {
             return Err(ProposeError::TooLarge);
         }
-        // Mark after the size check, so that the extra fields do not count against the client's limit.
-        if kind == crate::auth::Kind::RoleGrantPermission as u32 && self.grants_exactly() {
-            envelope::mark_exact_grant(&mut entry, self.applier.cluster.members().map(|it| it.id));
-        }
         let mut entry = entry.into();
+        // Mark after the size check, so that the extra field does not count against the client's limit.
         self.omitted_by_etcd().mark(&mut entry);
         self.submit(id, EntryKind::Normal, entry)?;
         // `submit` may already have failed the proposal, and then nothing would release these bytes.
@@ -428,11 +425,11 @@ impl Node {
     ) -> Result<(), ProposeError> {
         // The history marker must precede every request of a new cluster.
         self.mark_new_history();
-        // Fast path for the leader. Membership changes need the checks in `append_change`.
+        // Fast path for the leader. Membership changes and grants need the checks in `append`.
         let is_taken = kind == EntryKind::Normal
             && self.raft.is_accepting()
             && !self.is_log_behind()
-            && !self.is_unsafe_grant(&entry);
+            && !envelope::is_grant(&entry);
         if is_taken && self.raft.propose(entry.clone()).is_ok() {
             // Keep the entry: if this leader is deposed before the commit, it is retried with the next leader.
             self.requests.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
@@ -528,9 +525,8 @@ impl Node {
     fn append(&mut self, kind: EntryKind, entry: Bytes) -> Result<(), Refusal> {
         self.mark_new_history();
         match kind {
-            EntryKind::Normal if self.is_log_behind() || self.is_unsafe_grant(&entry) => {
-                Err(Refusal::Later)
-            }
+            EntryKind::Normal if self.is_log_behind() => Err(Refusal::Later),
+            EntryKind::Normal if envelope::is_grant(&entry) => self.append_grant(entry),
             EntryKind::Normal => self.raft.propose(entry).map(drop).map_err(refusal_of),
             EntryKind::ConfChange => self.append_change(&entry),
         }

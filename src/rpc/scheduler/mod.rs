@@ -26,7 +26,6 @@ use bytes::Bytes;
 use super::method::{Kind, Method};
 use super::reads::Read;
 use super::services::kv::decode::DecodedRequest;
-use super::transport::backpressure::share::Total;
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
 use fair_queue::{FairQueue, Tier, User};
@@ -84,8 +83,6 @@ pub(crate) struct Scheduler {
     large_bytes: Option<usize>,
     /// Until this time, transactions of many operations wait if large responses take much memory.
     next_long_txn_ms: u64,
-    /// The estimated cost of the grants that wait for their read index. The write window does not count them yet.
-    pub grants: Total,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
     /// The cost that proposing writes has had beyond their estimates since the last turn.
@@ -266,12 +263,6 @@ impl Core {
         }
         let is_throttled =
             || !self.scheduler.window.may_trickle_costly(class, self.now_ms) && self.is_choked();
-        // A call that is not queued yet may be a grant too.
-        let is_grant = |it: &Job| it.caller.method == Method::RoleGrantPermission;
-        let is_held_grant = || {
-            self.scheduler.grants.bytes() as u64 >= limits::WRITE_WINDOW_COST
-                && connection.flows.get(class).first().is_none_or(is_grant)
-        };
         let is_held = match class {
             Class::Read | Class::Scan => {
                 let is_cold = || connection.page_load.is_some_and(|it| self.node.has_page_load(it));
@@ -279,7 +270,7 @@ impl Core {
                     && (class == Class::Scan || is_cold() || self.node.is_page_load_full());
                 return waits.then_some(Resource::Disk);
             }
-            Class::CostlyWrite => is_throttled() || is_held_grant(),
+            Class::CostlyWrite => is_throttled(),
             Class::Usage => return self.inspect.is_full(Method::Usage).then_some(Resource::Cpu),
             Class::History => {
                 return self.inspect.is_full(Method::History).then_some(Resource::Cpu);
@@ -299,7 +290,6 @@ impl Core {
                 }
                 self.scheduler.large_bytes.is_some()
                     || is_throttled()
-                    || is_held_grant()
                     || first
                         .is_some_and(|it| connection.large.is_held(it.caller.stream, self.now_ms))
             }

@@ -218,48 +218,17 @@ impl Core {
         let Ok(Some(request)) = auth::Request::decode(kind as u32, message.clone()) else {
             return error::MALFORMED_MESSAGE.into();
         };
-        if self.node.applier.auth.would_be_too_large(&request, self.node.grants_exactly()) {
+        if self
+            .node
+            .applier
+            .auth
+            .would_be_too_large(&request, self.node.leader_replaces_permissions())
+        {
             // Only an administrator may learn something about the roles.
             attempt!(self.admit_request(credentials, &request));
             return error::REQUEST_TOO_LARGE.into();
         }
-        if kind == Kind::RoleGrantPermission {
-            let mut cost = self.scheduler.grants.share();
-            cost.set(caller.cost as usize);
-            return self.read_later(Read::Grant(caller, Bytes::copy_from_slice(&message), cost));
-        }
         self.propose_auth(credentials, caller, kind, &message)
-    }
-
-    /// Continues a grant after its read index. If it would keep the former permission, it waits for the cluster level.
-    pub(crate) fn propose_grant(
-        &mut self,
-        credentials: &Credentials,
-        caller: Caller,
-        message: Bytes,
-    ) -> UnaryResult {
-        let grant = attempt!(decode(message.clone()));
-        if !self.node.grants_exactly() && self.node.applier.auth.keeps_other_type(&grant) {
-            let role_name = grant.name.clone();
-            attempt!(self.admit_request(credentials, &auth::Request::RoleGrantPermission(grant)));
-            if !self.node.has_members_without_exact_grants() {
-                // Half of the timeout, so that the error arrives before `etcdctl` gives up.
-                let spare_ms = self.options.request_timeout_ms / 2;
-                if caller.deadline_ms <= self.now_ms + spare_ms {
-                    return error::GRANT_NOT_EXACT.into();
-                }
-                // It has no cost meanwhile, so that other grants go on.
-                let cost = self.scheduler.grants.share();
-                self.reads.repeat_later(Read::Grant(caller, message, cost));
-                return UnaryResult::Later;
-            }
-            tracing::warn!(
-                role_name,
-                "with members of etcd or of an earlier release, this grant also keeps the former \
-                 permission on its range; revoke the permission, and grant it again"
-            );
-        }
-        self.propose_auth(credentials, caller, Kind::RoleGrantPermission, &message)
     }
 
     fn propose_auth(

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::fixture::{Fixture, Peer};
-use super::trio::Trio;
 use crate::apply::envelope::Kind;
 use crate::auth::Identity;
 use crate::auth::jwt::Jwt;
@@ -15,7 +14,6 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use crate::rpc::access::TokenKind;
-use crate::rpc::limits;
 
 const DENIED: &str = "etcdserver: permission denied";
 
@@ -254,49 +252,27 @@ fn lowered_permission_replaces_the_former_one() {
 }
 
 #[test]
-fn lowering_grant_waits_idly_and_fails_if_a_member_keeps_compression_off() {
-    let mut trio = Trio::new(true);
-    let (at, path) = (trio.leader, "Auth/RoleGrantPermission");
-    for member in [trio.leader, trio.follower] {
-        trio.members[member].server.node_mut().set_compression(true);
+fn revocation_before_a_grant_takes_effect_only_with_the_next_entry() {
+    for is_granted in [true, false] {
+        let mut world = World::new();
+        let (stream, again) = (world.watch(&["a"]), grant(Type::Read, "a", "b"));
+        let node = world.fixture.server.node_mut();
+        node.append_revocation_alone("u", again.perm.clone().unwrap());
+        world.settle();
+        let read = world.open("/etcdserverpb.KV/Range");
+        let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
+        world.user.message(&mut world.fixture, read, &range, true);
+        world.settle();
+        assert_eq!(world.user.status(read), (Some("0"), ""));
+        assert!(world.watched(stream).iter().all(Vec::is_empty));
+        if is_granted {
+            world.ok("Auth/RoleGrantPermission", &again);
+        }
+        world.put("a");
+        world.settle();
+        let expected = if is_granted { [vec![0], vec![]] } else { [vec![], vec![0]] };
+        assert_eq!(world.watched(stream), expected);
     }
-    trio.ok(at, "Auth/RoleAdd", "", &pb::AuthRoleAddRequest { name: "u".to_owned() });
-    trio.ok(at, path, "", &grant(Type::Read, "p", ""));
-    trio.ok(at, path, "", &grant(Type::Readwrite, "p", "q"));
-    let first_read = trio.members[at].server.node().next_read();
-    let stream = trio.open(at, path, "");
-    trio.send(at, stream, &grant(Type::Read, "p", "q"), true);
-    trio.pass(1_000);
-    assert_eq!(
-        trio.members[at].server.core.scheduler.grants.bytes(),
-        0,
-        "it holds up other grants"
-    );
-    trio.pass(3_000);
-    let error = crate::rpc::error::GRANT_NOT_EXACT;
-    assert_eq!(trio.clients[at].status(stream), (Some("9"), &*error.message));
-    let node = trio.members[at].server.node();
-    assert_eq!(node.applier.level, crate::version::UNCOMPRESSED);
-    // It tries again every 100 ms, for 3.5 s.
-    assert!(node.next_read() - first_read <= 40, "{}", node.next_read() - first_read);
-}
-
-#[test]
-fn concurrent_grants_share_their_read_index_and_fill_at_most_one_write_window() {
-    let mut trio = Trio::new(true);
-    let at = trio.follower;
-    // Another connection, so that the cost of a grant is unknown.
-    trio.ok(trio.leader, "Auth/RoleAdd", "", &pb::AuthRoleAddRequest { name: "u".to_owned() });
-    let streams = Vec::from_iter((0..200).map(|number| {
-        let stream = trio.open(at, "Auth/RoleGrantPermission", "");
-        trio.send(at, stream, &grant(Type::Read, &format!("k{number}"), ""), true);
-        stream
-    }));
-    let cost = trio.members[at].server.core.scheduler.grants.bytes() as u64;
-    assert!((1..=limits::WRITE_WINDOW_COST + limits::QUANTUM_COST).contains(&cost), "{cost}");
-    trio.pass(1_000);
-    assert!(streams.iter().all(|it| trio.clients[at].status(*it) == (Some("0"), "")));
-    assert_eq!(trio.members[at].server.core.scheduler.grants.bytes(), 0);
 }
 
 #[test]
@@ -312,7 +288,7 @@ fn role_cannot_grow_beyond_its_limit_but_its_permissions_can_be_lowered() {
     assert_eq!(world.root.status(stream), (Some("3"), "etcdserver: request is too large"));
     assert_eq!(world.fixture.server.node().applier.applied_index(), applied);
     world.ok("Auth/RoleGrantPermission", &grant(Type::Read, &long(0), ""));
-    // With members of etcd, a repeated grant can be appended.
+    // With a leader of etcd, a repeated grant can be appended.
     let short = |end: &str| grant(Type::Read, "s", end);
     let repeated = short(&"t".repeat(500_000));
     [&short(""), &repeated].into_iter().for_each(|it| _ = world.ok("Auth/RoleGrantPermission", it));
@@ -321,7 +297,7 @@ fn role_cannot_grow_beyond_its_limit_but_its_permissions_can_be_lowered() {
         crate::auth::Request::RoleGrantPermission(repeated),
     );
     assert_eq!(
-        [true, false].map(|is_exact| auth.would_be_too_large(&request, is_exact)),
+        [true, false].map(|replaces| auth.would_be_too_large(&request, replaces)),
         [false, true]
     );
 }

@@ -263,7 +263,10 @@ fn lowered_permission_has_the_same_effect_on_an_etcd_member_that_has_joined() {
     lower(&cluster, "alone");
     let joined = cluster.join(0, Some(&etcd));
     lower(&cluster, "mixed");
-    for (role, writes) in [("alone", false), ("mixed", true)] {
+    // An etcd leader appends only the grant.
+    cluster.move_leader(joined);
+    lower(&cluster, "led");
+    for (role, writes) in [("alone", false), ("mixed", false), ("led", true)] {
         let get = pb::AuthRoleGetRequest { role: role.to_owned() };
         let [ours, theirs] = [0, joined].map(|at| {
             cluster.call(at, "Auth/RoleGet", &get).message::<pb::AuthRoleGetResponse>().perm

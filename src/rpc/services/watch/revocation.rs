@@ -43,7 +43,7 @@ impl Access {
     #[inline]
     pub fn is_current(&self, auth: &Auth) -> bool {
         !auth.is_enabled()
-            || self.checked == auth.revision()
+            || self.checked == auth.effective_revision()
             || self.who.as_ref().is_some_and(|who| auth.is_unchanged(&who.user, self.checked))
     }
 

@@ -1,0 +1,127 @@
+//! Grants and revokes the permissions of a role, exactly as etcd does.
+//!
+//! etcd compares a grant only with the first permission that has its start key, so it can list a range twice and keep the
+//! former rights. A leader prevents that with a revocation directly before the grant (`node::requests::grants`).
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::limits::RECORD_BYTES_MAX;
+use super::permissions::is_valid;
+use super::{Auth, AuthError};
+use crate::proto::authpb::Permission;
+use crate::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
+
+impl Auth {
+    pub(super) fn grant_permission(
+        &mut self,
+        request: &AuthRoleGrantPermissionRequest,
+    ) -> Result<(), AuthError> {
+        let given = request.perm.as_ref().ok_or(AuthError::PermissionNotGiven)?;
+        if !is_valid(&given.key, &given.range_end) {
+            return Err(AuthError::InvalidManagement);
+        }
+        let role = self.roles.get_mut(&request.name).ok_or(AuthError::RoleNotFound)?;
+        let granted = &mut role.key_permission;
+        let at = granted.partition_point(|permission| permission.key < given.key);
+        match granted.get_mut(at) {
+            Some(same) if same.key == given.key && same.range_end == given.range_end => {
+                same.perm_type = given.perm_type;
+            }
+            _ => {
+                // A slice would keep the whole message with the entry alive.
+                let [key, range_end] =
+                    [&given.key, &given.range_end].map(|it| Bytes::copy_from_slice(it));
+                granted.push(Permission { key, range_end, ..*given });
+                granted.sort_by(|one, other| one.key.cmp(&other.key));
+            }
+        }
+        let mut same_key = with_key(granted, &given.key).iter();
+        if same_key.any(|it| it.range_end == given.range_end && it.perm_type != given.perm_type) {
+            tracing::warn!(
+                role_name = request.name,
+                "with a leader of etcd or of an earlier release, this grant has also kept the former \
+                 permission on its range; revoke the permission, and grant it again"
+            );
+        }
+        self.save_role(&request.name);
+        self.refresh_holders(&request.name);
+        self.commit();
+        tracing::info!(role_name = request.name, "granted/updated a permission to a role");
+        Ok(())
+    }
+
+    pub(super) fn revoke_permission(
+        &mut self,
+        request: &AuthRoleRevokePermissionRequest,
+    ) -> Result<(), AuthError> {
+        self.remove_permission(request)?;
+        self.refresh_holders(&request.role);
+        self.commit();
+        tracing::info!(role_name = request.role, "revoked a permission on range");
+        Ok(())
+    }
+
+    /// Applies the revocation that precedes a grant. It takes effect at [`Auth::end_replacement`], so that no read or watch
+    /// fails between the two entries.
+    pub(crate) fn begin_replacement(
+        &mut self,
+        request: &AuthRoleRevokePermissionRequest,
+    ) -> Result<(), AuthError> {
+        self.remove_permission(request)?;
+        self.commit();
+        self.replacing = Some(request.role.clone());
+        Ok(())
+    }
+
+    /// Must precede every request in the log. A change of the leader may have dropped the grant.
+    #[inline]
+    pub(crate) fn end_replacement(&mut self) {
+        if let Some(role) = self.replacing.take() {
+            self.refresh_holders(&role);
+        }
+    }
+
+    /// The auth revision of the permissions that are in effect.
+    pub(crate) fn effective_revision(&self) -> u64 {
+        self.revision - u64::from(self.replacing.is_some())
+    }
+
+    fn remove_permission(
+        &mut self,
+        request: &AuthRoleRevokePermissionRequest,
+    ) -> Result<(), AuthError> {
+        let role = self.roles.get_mut(&request.role).ok_or(AuthError::RoleNotFound)?;
+        let before = role.key_permission.len();
+        role.key_permission.retain(|permission| {
+            permission.key != request.key || permission.range_end != request.range_end
+        });
+        if role.key_permission.len() == before {
+            return Err(AuthError::PermissionNotGranted);
+        }
+        self.save_role(&request.role);
+        Ok(())
+    }
+
+    /// Whether a grant of `given` alone would list its range twice in `role`.
+    pub(crate) fn would_list_twice(&self, role: &str, given: &Permission) -> bool {
+        let Some(role) = self.roles.get(role) else { return false };
+        let same_key = with_key(&role.key_permission, &given.key);
+        same_key.iter().skip(1).any(|it| it.range_end == given.range_end)
+    }
+
+    /// Whether a grant of `given` would make `role` too large. `replaces`: whether a revocation precedes it if needed.
+    pub(crate) fn would_outgrow(&self, role: &str, given: &Permission, replaces: bool) -> bool {
+        let Some(role) = self.roles.get(role) else { return false };
+        let same_key = with_key(&role.key_permission, &given.key).iter();
+        let mut compared = same_key.take(if replaces { usize::MAX } else { 1 });
+        !compared.any(|it| it.range_end == given.range_end)
+            && role.encoded_len() + given.encoded_len() > RECORD_BYTES_MAX
+    }
+}
+
+/// The permissions that begin at `key`, among the `sorted` ones of a role.
+fn with_key<'a>(sorted: &'a [Permission], key: &[u8]) -> &'a [Permission] {
+    let rest = &sorted[sorted.partition_point(|it| it.key < key)..];
+    &rest[..rest.partition_point(|it| it.key == key)]
+}

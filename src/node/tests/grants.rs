@@ -1,0 +1,110 @@
+//! A grant replaces the permission on its range, whichever member proposes it and whatever the log still holds.
+
+use super::cluster::Net;
+use super::*;
+use crate::auth::Kind;
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb as pb;
+
+fn permission(kind: Type, key: &str, end: &str) -> Permission {
+    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    Permission { perm_type: kind as i32, key, range_end }
+}
+
+/// The grants of which etcd keeps all three.
+fn lowering() -> [Permission; 3] {
+    [(Type::Read, ""), (Type::Readwrite, "q"), (Type::Read, "q")]
+        .map(|(kind, end)| permission(kind, "p", end))
+}
+
+fn ask(net: &mut Net, at: u64, kind: Kind, request: &impl Message) -> Vec<u8> {
+    let id = net.node(at).propose_for(None, kind as u32, &request.encode_to_vec()).unwrap();
+    let mut outcome = None;
+    net.until("an outcome", |net| {
+        outcome = net.outcome(at, id);
+        outcome.is_some()
+    });
+    outcome.unwrap().unwrap().body
+}
+
+/// Three members with the role `r`.
+fn with_role() -> Net {
+    let mut net = Net::of(3);
+    let leader = net.leader();
+    ask(&mut net, leader, Kind::RoleAdd, &pb::AuthRoleAddRequest { name: "r".to_owned() });
+    net.settle();
+    net
+}
+
+fn propose(net: &mut Net, at: u64, given: &Permission) {
+    let grant =
+        pb::AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm: Some(given.clone()) };
+    net.node(at)
+        .propose_for(None, Kind::RoleGrantPermission as u32, &grant.encode_to_vec())
+        .unwrap();
+}
+
+fn listed(net: &mut Net, at: u64) -> Vec<Permission> {
+    let body = ask(net, at, Kind::RoleGet, &pb::AuthRoleGetRequest { role: "r".to_owned() });
+    pb::AuthRoleGetResponse::decode(body.as_slice()).unwrap().perm
+}
+
+#[test]
+fn grant_replaces_its_range_also_behind_unapplied_grants_and_with_a_member_down() {
+    for (is_at_leader, pause_ms) in [(true, 0), (true, 200), (false, 0), (false, 200)] {
+        let mut net = with_role();
+        let (leader, follower) = (net.leader(), net.follower());
+        net.isolate(6 - leader - follower);
+        let grants = lowering();
+        for given in &grants {
+            propose(&mut net, if is_at_leader { leader } else { follower }, given);
+            net.run(pause_ms);
+        }
+        net.run(200);
+        net.heal();
+        for at in 1..=3 {
+            assert_eq!(listed(&mut net, at), [0, 2].map(|at| grants[at].clone()));
+        }
+    }
+}
+
+#[test]
+fn new_leader_replaces_a_permission_that_it_has_not_applied_yet() {
+    let mut net = with_role();
+    let (leader, follower, grants) = (net.leader(), net.follower(), lowering());
+    let other = 6 - leader - follower;
+    // The follower gets the first two grants, but not their commit.
+    net.cut.extend([(follower, leader), (leader, other)]);
+    grants[..2].iter().for_each(|given| propose(&mut net, leader, given));
+    net.run(30);
+    net.stop(leader);
+    net.until("a new leader", |net| net.node(follower).raft().is_leader());
+    assert!(net.node(follower).raft().unapplied().count() > 2);
+    propose(&mut net, follower, &grants[2]);
+    assert_eq!(listed(&mut net, follower), [0, 2].map(|at| grants[at].clone()));
+}
+
+#[test]
+fn grant_that_etcd_applies_correctly_is_one_entry() {
+    let mut net = with_role();
+    let (leader, grants) = (net.leader(), lowering());
+    for given in [&grants[0], &grants[1], &permission(Type::Write, "p", "")] {
+        let before = net.node(leader).raft().last_index();
+        propose(&mut net, leader, given);
+        assert_eq!(net.node(leader).raft().last_index(), before.next());
+        net.settle();
+    }
+}
+
+#[test]
+fn leader_refuses_a_grant_that_makes_its_role_too_large() {
+    let mut net = with_role();
+    let (leader, follower) = (net.leader(), net.follower());
+    for number in 0..17 {
+        let key = format!("{number:02}{}", "k".repeat(1_000_000));
+        propose(&mut net, follower, &permission(Type::Read, &key, ""));
+        net.run(100);
+    }
+    assert_eq!(listed(&mut net, leader).len(), 16);
+}
