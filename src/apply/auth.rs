@@ -157,6 +157,9 @@ impl Applier {
             auth::Request::RoleRevokePermission(revoke) if envelope::precedes_grant(entry) => {
                 self.auth.begin_replacement(revoke).map(|()| Vec::new())
             }
+            auth::Request::RoleGrantPermission(grant) if envelope::has_etcd_order(entry) => {
+                self.auth.grant_permission(grant, auth::Order::Etcd).map(|()| Vec::new())
+            }
             _ => self.auth.apply(request, self.applied_index, now_ms),
         };
         let bytes = result.as_ref().map_or(0, Vec::len) as u64;

@@ -87,6 +87,8 @@ pub(super) const SETTLED_FIELD: u32 = 2011;
 pub(super) const ENCRYPTION_FIELD: u32 = 2012;
 /// The field of a revocation that the leader has put before a grant (`node::requests::grants`).
 const PRECEDES_GRANT_FIELD: u32 = 2013;
+/// The field of a grant that etcd members apply too (`auth::Order`).
+const ETCD_ORDER_FIELD: u32 = 2014;
 /// Number of the protobuf field that tells why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;
@@ -208,6 +210,20 @@ pub(crate) fn mark_precedes_grant(entry: &mut Vec<u8>) {
 
 pub(super) fn precedes_grant(entry: &[u8]) -> bool {
     field_of(entry, PRECEDES_GRANT_FIELD).is_some()
+}
+
+/// If `entry` is a grant, makes it sort the permissions as etcd does.
+pub(crate) fn with_etcd_order(entry: Bytes) -> Bytes {
+    if !is_grant(&entry) || has_etcd_order(&entry) {
+        return entry;
+    }
+    let mut marked = entry.to_vec();
+    prost::encoding::bytes::encode(ETCD_ORDER_FIELD, &Vec::new(), &mut marked);
+    marked.into()
+}
+
+pub(crate) fn has_etcd_order(entry: &[u8]) -> bool {
+    field_of(entry, ETCD_ORDER_FIELD).is_some()
 }
 
 /// Why a member has made a request of its own.

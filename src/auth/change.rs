@@ -10,8 +10,8 @@ use sha2::{Digest, Sha256};
 use super::limits::RECORD_BYTES_MAX;
 use super::password;
 use super::{
-    Auth, AuthError, ENABLED, Identity, NAME_BYTES_MAX, REVISION, ROLE, ROOT, Record, Request,
-    USER, User,
+    Auth, AuthError, ENABLED, Identity, NAME_BYTES_MAX, Order, REVISION, ROLE, ROOT, Record,
+    Request, USER, User,
 };
 use crate::proto::authpb;
 use crate::proto::authpb::permission::Type;
@@ -92,7 +92,9 @@ impl Auth {
             Request::RoleAdd(request) => self.add_role(request)?,
             Request::RoleDelete(request) => self.delete_role(request)?,
             Request::RoleGet(request) => return self.role(request),
-            Request::RoleGrantPermission(request) => self.grant_permission(request)?,
+            Request::RoleGrantPermission(request) => {
+                self.grant_permission(request, Order::Stable)?
+            }
             Request::RoleRevokePermission(request) => self.revoke_permission(request)?,
         }
         Ok(Vec::new())

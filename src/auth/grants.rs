@@ -1,4 +1,4 @@
-//! Grants and revokes the permissions of a role, exactly as etcd does.
+//! Grants and revokes the permissions of a role, as etcd does.
 //!
 //! etcd compares a grant only with the first permission that has its start key, so it can list a range twice and keep the
 //! former rights. A leader prevents that with a revocation directly before the grant (`node::requests::grants`).
@@ -8,14 +8,23 @@ use prost::Message;
 
 use super::limits::RECORD_BYTES_MAX;
 use super::permissions::is_valid;
-use super::{Auth, AuthError};
+use super::{Auth, AuthError, go_sort};
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
 
+/// The order in which a grant leaves the permissions that begin at the same key.
+#[derive(Clone, Copy)]
+pub(crate) enum Order {
+    /// That of their grants, as in all earlier releases.
+    Stable,
+    Etcd,
+}
+
 impl Auth {
-    pub(super) fn grant_permission(
+    pub(crate) fn grant_permission(
         &mut self,
         request: &AuthRoleGrantPermissionRequest,
+        order: Order,
     ) -> Result<(), AuthError> {
         let given = request.perm.as_ref().ok_or(AuthError::PermissionNotGiven)?;
         if !is_valid(&given.key, &given.range_end) {
@@ -33,7 +42,10 @@ impl Auth {
                 let [key, range_end] =
                     [&given.key, &given.range_end].map(|it| Bytes::copy_from_slice(it));
                 granted.push(Permission { key, range_end, ..*given });
-                granted.sort_by(|one, other| one.key.cmp(&other.key));
+                match order {
+                    Order::Stable => granted.sort_by(|one, other| one.key.cmp(&other.key)),
+                    Order::Etcd => go_sort::sort(granted, |it| it.key.clone()),
+                }
             }
         }
         let mut same_key = with_key(granted, &given.key).iter();
@@ -103,11 +115,31 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether a grant of `given` alone would list its range twice in `role`.
-    pub(crate) fn would_list_twice(&self, role: &str, given: &Permission) -> bool {
-        let Some(role) = self.roles.get(role) else { return false };
-        let same_key = with_key(&role.key_permission, &given.key);
-        same_key.iter().skip(1).any(|it| it.range_end == given.range_end)
+    /// Whether a grant of `given` alone could list its range twice in `role`.
+    pub(crate) fn may_list_twice(&self, role: &str, given: &Permission) -> bool {
+        let granted = self.permissions_in(role);
+        let same_key = with_key(granted, &given.key);
+        // After a grant by an earlier release, an etcd member may have another one first.
+        let is_first_known = same_key.len() == 1 || granted.len() < *go_sort::UNSTABLE.start();
+        same_key.iter().skip(is_first_known.into()).any(|it| it.range_end == given.range_end)
+    }
+
+    /// Whether two permissions of `role` begin at the same key. Otherwise each [`Order`] is the same.
+    pub(crate) fn has_shared_keys(&self, role: &str) -> bool {
+        self.permissions_in(role).windows(2).any(|pair| pair[0].key == pair[1].key)
+    }
+
+    /// Whether the effect of a grant of `given` to `role` may depend on the [`Order`].
+    pub(crate) fn depends_on_order(&self, role: &str, given: &Permission) -> bool {
+        let granted = self.permissions_in(role);
+        let shares_key =
+            with_key(granted, &given.key).iter().any(|it| it.range_end != given.range_end);
+        granted.len() + 1 >= *go_sort::UNSTABLE.start()
+            && (shares_key || self.has_shared_keys(role))
+    }
+
+    fn permissions_in(&self, role: &str) -> &[Permission] {
+        self.roles.get(role).map_or(&[], |role| &role.key_permission)
     }
 
     /// Whether a grant of `given` would make `role` too large. `replaces`: whether a revocation precedes it if needed.

@@ -19,6 +19,7 @@ pub mod access;
 mod change;
 mod der;
 mod error;
+mod go_sort;
 mod grants;
 pub mod jwt;
 mod limits;
@@ -34,6 +35,7 @@ use prost::Message;
 
 pub use change::encode_hash;
 pub use error::AuthError;
+pub(crate) use grants::Order;
 pub use limits::NAME_BYTES_MAX;
 pub use permissions::Right;
 pub(crate) use permissions::is_valid;

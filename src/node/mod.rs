@@ -527,6 +527,7 @@ impl Node {
                 match message.body {
                     // Raft only asks for a snapshot. The `snapshot` module transfers the data.
                     raft::Body::Snapshot { .. } => self.want_snapshot(message.to),
+                    _ if self.withholds_grant(&message) => {}
                     _ => self.messages.push((message.to, PeerMessage::Raft(message))),
                 }
             }

@@ -31,6 +31,14 @@ impl Raft {
         self.send(to, Body::Snapshot { snapshot: SnapshotMeta { position, configuration } });
     }
 
+    /// On the leader: sends follower `to` a snapshot in place of the entries that it lacks.
+    pub(crate) fn send_snapshot_to(&mut self, to: NodeId) {
+        let needs_one = |it: &super::Progress| it.id == to && it.pending_snapshot().is_none();
+        if let Some(slot) = self.progress.iter().position(needs_one) {
+            self.send_snapshot(slot);
+        }
+    }
+
     /// On the leader: the index of the snapshot being sent to `to`, if any.
     pub fn pending_snapshot(&self, to: NodeId) -> Option<LogIndex> {
         self.progress.iter().find(|progress| progress.id == to)?.pending_snapshot()

@@ -2,6 +2,9 @@
 //!
 //! A grant alone can keep the former permission on its range (`auth::grants`). The leader then puts a revocation of that
 //! range directly before it. etcd and all releases apply these two entries alike, so the cluster needs no level for this.
+//!
+//! etcd and earlier releases sort the permissions differently (`auth::Order`). A grant has etcd's order if the cluster has etcd
+//! members. A member that moves to etcd later must not get the other grants, if that matters.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -16,11 +19,16 @@ use crate::auth::{self, Identity};
 use crate::node::{Node, Omitted, Refusal};
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::AuthRoleRevokePermissionRequest;
+use crate::raft::{self, Entry, EntryKind};
 
-/// The index of each grant that this leader has appended and not yet applied, and a hash of its role and start key. The
-/// limits of the log bound their number.
 #[derive(Default)]
-pub(super) struct UnappliedGrants(VecDeque<(u64, u64)>);
+pub(super) struct Grants {
+    /// The index of each grant that this leader has appended and not yet applied, and a hash of its role and start key. The
+    /// limits of the log bound their number.
+    unapplied: VecDeque<(u64, u64)>,
+    /// The index of the last grant that has caused a warning.
+    withheld: u64,
+}
 
 impl Node {
     /// Whether the leader is known to put a revocation before a grant. Those that send a status do.
@@ -41,22 +49,23 @@ impl Node {
         if auth.require_admin(&who).is_ok() && auth.would_outgrow(&role, &given, true) {
             return Err(Refusal::Invalid);
         }
+        let entry = if self.etcd_members() > 0 { envelope::with_etcd_order(entry) } else { entry };
         let hash = FxBuildHasher.hash_one((&role, &given.key));
-        let needs_revocation = self.may_have_unapplied_grant(hash)
-            || self.applier.auth.would_list_twice(&role, &given);
+        let needs_revocation =
+            self.may_have_unapplied_grant(hash) || self.applier.auth.may_list_twice(&role, &given);
         let index = if needs_revocation {
             let revocation = self.revocation(&who, Omitted::of_entry(&entry), role, given);
             self.raft.propose_pair(revocation, entry)
         } else {
             self.raft.propose(entry)
         };
-        self.requests.grants.0.push_back((index.map_err(refusal_of)?.0, hash));
+        self.requests.grants.unapplied.push_back((index.map_err(refusal_of)?.0, hash));
         Ok(())
     }
 
     /// Whether the log may have another grant with this `hash` of role and start key. A needless revocation does no harm.
     fn may_have_unapplied_grant(&mut self, hash: u64) -> bool {
-        let (applied, grants) = (self.applier.applied_index(), &mut self.requests.grants.0);
+        let (applied, grants) = (self.applier.applied_index(), &mut self.requests.grants.unapplied);
         grants.retain(|(index, _)| *index > applied);
         // The entries of earlier leaders are not in the list.
         self.applier.applied_term() < self.raft.term().0 || grants.iter().any(|it| it.1 == hash)
@@ -78,6 +87,39 @@ impl Node {
         let mut entry = entry.into();
         omitted.mark(&mut entry);
         entry
+    }
+
+    /// Whether `entry` is a grant after which etcd could have the permissions in another order than ringd.
+    pub(crate) fn differs_in_etcd(&self, entry: &Entry) -> bool {
+        let is_stable = entry.kind == EntryKind::Normal
+            && envelope::is_grant(&entry.data)
+            && !envelope::has_etcd_order(&entry.data);
+        let grant = is_stable.then(|| valid_grant(&entry.data)).flatten();
+        grant.is_some_and(|(_, role, given)| match entry.index.0 <= self.applier.applied_index() {
+            true => self.applier.auth.has_shared_keys(&role),
+            false => self.applier.auth.depends_on_order(&role, &given),
+        })
+    }
+
+    /// Whether `message` would give such a grant to a member that has moved to etcd since. That one gets a snapshot instead.
+    #[inline]
+    pub(in crate::node) fn withholds_grant(&mut self, message: &raft::Message) -> bool {
+        let raft::Body::Append { entries, .. } = &message.body else { return false };
+        if !self.is_etcd(message.to) {
+            return false;
+        }
+        let Some(grant) = entries.iter().find(|it| self.differs_in_etcd(it)) else { return false };
+        let index = grant.index.0;
+        if index <= self.applier.applied_index() {
+            self.raft.send_snapshot_to(message.to);
+        } else if std::mem::replace(&mut self.requests.grants.withheld, index) != index {
+            tracing::warn!(
+                member = %format_args!("{:x}", message.to.0),
+                remedy = "if writes do not resume, start the other ringd members; if there are none, stop this leader for ten seconds",
+                "an etcd member gets no entries until the ringd members have committed a grant of a permission"
+            );
+        }
+        true
     }
 
     /// Appends the revocation of a grant that a change of the leader has dropped.

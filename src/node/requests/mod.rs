@@ -24,7 +24,7 @@ use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
 use applied_poll::AppliedPolls;
 use backlog::Backlog;
-use grants::UnappliedGrants;
+use grants::Grants;
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
@@ -44,7 +44,7 @@ pub(super) struct Requests {
     last_read: u64,
     polls: AppliedPolls,
     pub proposals: Proposals,
-    grants: UnappliedGrants,
+    grants: Grants,
     /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
     pub outcome_costs: Vec<u64>,
     /// The apply cost so far of an entry that takes several turns.
@@ -78,7 +78,7 @@ impl Requests {
             last_read: 0,
             polls: AppliedPolls::default(),
             proposals: Proposals::default(),
-            grants: UnappliedGrants::default(),
+            grants: Grants::default(),
             outcome_costs: Vec::new(),
             entry_cost: 0,
             slices: APPLY_SLICES,

@@ -6,6 +6,7 @@ use crate::auth::Kind;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
+use crate::raft::NodeId;
 
 fn permission(kind: Type, key: &str, end: &str) -> Permission {
     let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
@@ -33,7 +34,7 @@ fn with_role() -> Net {
     let mut net = Net::of(3);
     let leader = net.leader();
     ask(&mut net, leader, Kind::RoleAdd, &pb::AuthRoleAddRequest { name: "r".to_owned() });
-    net.settle();
+    net.run(200);
     net
 }
 
@@ -93,7 +94,7 @@ fn grant_that_etcd_applies_correctly_is_one_entry() {
         let before = net.node(leader).raft().last_index();
         propose(&mut net, leader, given);
         assert_eq!(net.node(leader).raft().last_index(), before.next());
-        net.settle();
+        net.run(200);
     }
 }
 
@@ -107,4 +108,57 @@ fn leader_refuses_a_grant_that_makes_its_role_too_large() {
         net.run(100);
     }
     assert_eq!(listed(&mut net, leader).len(), 16);
+}
+
+/// Gives the role twelve permissions, of which two begin at the same key. Returns a grant after which etcd has these two in
+/// the opposite order.
+fn fill_role(net: &mut Net) -> Permission {
+    let leader = net.leader();
+    for (at, key) in "abcdeppvwxyz".chars().enumerate() {
+        propose(net, leader, &permission(Type::Read, &key.to_string(), &format!("~{at:02}")));
+        net.run(200);
+    }
+    permission(Type::Read, "g", "")
+}
+
+fn say_is_etcd(net: &mut Net, at: u64, member: u64) {
+    let now_ms = net.node(at).now_ms();
+    net.node(at).receive(NodeId(member), PeerMessage::IsEtcd { release: (3, 7) }, now_ms);
+}
+
+#[test]
+fn grant_has_the_order_of_etcd_only_beside_an_etcd_member() {
+    for (has_etcd, ends) in [(false, ["~05", "~06"]), (true, ["~06", "~05"])] {
+        let mut net = with_role();
+        let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net));
+        net.isolate(6 - leader - follower);
+        if has_etcd {
+            say_is_etcd(&mut net, leader, 6 - leader - follower);
+        }
+        propose(&mut net, leader, &last);
+        for at in [leader, follower] {
+            let same_key = listed(&mut net, at).into_iter().filter(|it| it.key == "p");
+            assert_eq!(Vec::from_iter(same_key.map(|it| it.range_end)), ends);
+        }
+    }
+}
+
+#[test]
+fn member_that_has_moved_to_etcd_gets_a_snapshot_in_place_of_a_grant_with_another_order() {
+    let mut net = with_role();
+    // A leader ignores an etcd member that has never published its URLs.
+    (1..=3).for_each(|id| net.node(id).options.client_urls = vec![format!("http://c{id}")]);
+    net.run(3_000);
+    let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net));
+    net.isolate(follower);
+    propose(&mut net, leader, &last);
+    let grant = net.node(leader).raft().unapplied().last().unwrap().clone();
+    assert!(net.node(leader).differs_in_etcd(&grant), "`export` would accept it");
+    net.run(100);
+    net.heal();
+    net.until("a snapshot", |net| {
+        say_is_etcd(net, leader, follower);
+        assert!(net.node(follower).raft().last_index() < grant.index);
+        net.node(leader).raft().pending_snapshot(NodeId(follower)) >= Some(grant.index)
+    });
 }

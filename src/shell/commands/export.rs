@@ -62,6 +62,14 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
     if let Some(loss) = offline::lost_segment(&source, node.durable_segment()) {
         return Err(format!("{}: {loss}", source.wal_path().display()));
     }
+    if let Some(entry) = node.raft().unapplied().find(|it| node.differs_in_etcd(it)) {
+        return Err(format!(
+            "{}: entry {} grants a permission, and is not known to be committed; etcd could apply it differently. Start \
+             all members with ringd once more, stop them with SIGTERM, and export all of them again",
+            data_dir.display(),
+            entry.index
+        ));
+    }
     let in_target = |error: io::Error| format!("{}: {error}", target.display());
     let unfinished = target.join(UNFINISHED);
     // Remove the leftovers of an interrupted export first, so that they do not count as content of the target.

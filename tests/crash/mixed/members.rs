@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use ringd::proto::authpb::Permission;
 use ringd::proto::etcdserverpb as pb;
 use ringd::tls::authority::Order;
 
@@ -275,4 +276,41 @@ fn lowered_permission_has_the_same_effect_on_an_etcd_member_that_has_joined() {
         assert_eq!(ours.iter().any(|it| it.perm_type != 0), writes, "{ours:?}");
     }
     cluster.wait_for_line(0, "revoke the permission, and grant it again");
+}
+
+#[test]
+fn large_role_has_the_same_order_on_etcd_and_ringd_members() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING]).run_by(&etcd);
+    cluster.expect_service();
+    let listed = |cluster: &Cluster, at: usize, role: &str| {
+        let get = pb::AuthRoleGetRequest { role: role.to_owned() };
+        cluster.call(at, "Auth/RoleGet", &get).message::<pb::AuthRoleGetResponse>().perm
+    };
+    // Few start keys and many ranges, some of which are granted again.
+    let grant = |cluster: &Cluster, at: usize, role: &str, number: u32| {
+        let bits = crc32c::crc32c(format!("{role}{number}").as_bytes());
+        let (key, range_end) =
+            ((bits % 9).to_string().into(), format!("z{}", bits / 9 % 20).into());
+        let perm = Some(Permission { perm_type: (bits / 180 % 3) as i32, key, range_end });
+        let grant = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm };
+        assert_eq!(cluster.call(at, "Auth/RoleGrantPermission", &grant).code(), 0);
+    };
+    cluster.ctl(0, &["role", "add", "replayed"]);
+    (0..40).for_each(|number| grant(&cluster, 0, "replayed", number));
+    let ringd = cluster.join(0, RINGD);
+    assert_eq!(listed(&cluster, ringd, "replayed"), listed(&cluster, 0, "replayed"));
+    for (round, leader) in [0, 0, ringd, ringd].into_iter().enumerate() {
+        cluster.move_leader(leader);
+        let role = format!("r{round}");
+        cluster.ctl(0, &["role", "add", &role]);
+        for number in 0..70 {
+            grant(&cluster, [0, ringd][round % 2], &role, number);
+            assert_eq!(
+                listed(&cluster, ringd, &role),
+                listed(&cluster, 0, &role),
+                "{role} {number}"
+            );
+        }
+    }
 }
