@@ -29,6 +29,7 @@ mod state;
 pub(crate) mod terms;
 pub(crate) mod waiting_changes;
 mod waiting_denials;
+pub(crate) mod written_keys;
 
 use prost::Message;
 

@@ -25,13 +25,16 @@ const STEP_COST: u64 = 128;
 /// Finding a key counts as one step up to this cost, which covers the pages of a tree.
 const SEEK_COST_MAX: u64 = 6_000;
 
+/// The key and the range end of each range.
+pub(crate) type KeyRanges = Vec<[Bytes; 2]>;
+
 /// Progress of evaluating a transaction's compares.
 #[derive(Debug, Default)]
 pub(super) struct CompareProgress {
     /// Number of compares that are known to hold.
     conditions: usize,
     /// The key at which evaluation resumes, if a compare over a key range was interrupted. The compare has held for all
-    /// earlier keys of the range, and there was at least one.
+    /// earlier keys of the range, and there was at least one. After a failure, it follows the key that has failed.
     keys: Option<Bytes>,
 }
 
@@ -44,13 +47,22 @@ impl Reader<'_> {
         Ok(result.unwrap_or(false))
     }
 
-    /// Like [`Reader::all_hold`], but returns `None` if that takes more than `steps`.
+    /// Like [`Reader::all_hold`], but returns `None` if that takes more than `steps`. Also returns the ranges that decide
+    /// the result.
     pub(crate) fn all_hold_within(
         &self,
         compares: &[Compare],
         steps: &mut u64,
-    ) -> Result<Option<bool>, MvccError> {
-        self.hold_from(compares, &mut CompareProgress::default(), steps)
+    ) -> Result<Option<(bool, KeyRanges)>, MvccError> {
+        let mut progress = CompareProgress::default();
+        let Some(holds) = self.hold_from(compares, &mut progress, steps)? else { return Ok(None) };
+        let range = |it: &Compare| [it.key.clone(), it.range_end.clone()];
+        let deciding = match (compares.get(progress.conditions), progress.keys) {
+            (None, _) => compares.iter().map(range).collect(),
+            (Some(failed), Some(end)) => vec![[failed.key.clone(), end]],
+            (Some(failed), None) => vec![range(failed)],
+        };
+        Ok(Some((holds, deciding)))
     }
 
     /// Evaluates whether all `compares` hold, resuming from `progress`. `steps` is a budget of keys to check. Returns
@@ -103,6 +115,7 @@ impl Reader<'_> {
         loop {
             let entry = scan.entry()?;
             if !self.holds_for(compare, &entry, steps)? {
+                *from = Some(key_after(entry.prefix));
                 return Ok(Some(false));
             }
             // Check the budget only after a key, so that every call makes progress.

@@ -64,6 +64,7 @@ pub(crate) mod tests;
 
 pub use changes::{Change, Changes};
 pub use compact::Progress;
+pub(crate) use compare::KeyRanges;
 pub use compat::*;
 pub use error::MvccError;
 pub use hash::{HashBucket, HashKv, HashKvValue};

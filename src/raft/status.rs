@@ -80,8 +80,17 @@ impl Raft {
 
     /// The entries after the applied index, committed or not.
     pub fn unapplied(&self) -> impl Iterator<Item = &super::Entry> {
+        self.unapplied_after(0)
+    }
+
+    pub(crate) fn unapplied_after(
+        &self,
+        index: u64,
+    ) -> impl Iterator<Item = &super::Entry> + use<'_> {
+        let last = self.log.last().index;
         // While a snapshot is being installed, the log starts after the applied index.
-        self.log.range(self.log.applied().max(self.start_index()).next(), self.log.last().index)
+        let before = self.log.applied().max(self.start_index()).max(LogIndex(index).min(last));
+        self.log.range(before.next(), last)
     }
 
     /// On the leader: the index up to which a member's log is known to match the leader's.

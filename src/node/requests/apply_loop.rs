@@ -97,6 +97,7 @@ impl Node {
                 self.count_log_as_known();
             }
             self.compact_log();
+            self.drop_earlier_writes();
             if self.requests.replays_to.take_if(|last| *last <= index).is_some() {
                 self.background.checkpoint.replayed();
             }

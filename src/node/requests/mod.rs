@@ -6,6 +6,7 @@ pub(super) mod apply_loop;
 pub(super) mod audit;
 mod backlog;
 pub(super) mod delay_limit;
+mod earlier_writes;
 mod grants;
 pub(super) mod ids;
 mod lease_expiry;
@@ -24,6 +25,7 @@ use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
 use applied_poll::AppliedPolls;
 use backlog::Backlog;
+use earlier_writes::EarlierWrites;
 use grants::Grants;
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
@@ -45,6 +47,7 @@ pub(super) struct Requests {
     polls: AppliedPolls,
     pub proposals: Proposals,
     grants: Grants,
+    earlier_writes: Option<EarlierWrites>,
     /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
     pub outcome_costs: Vec<u64>,
     /// The apply cost so far of an entry that takes several turns.
@@ -79,6 +82,7 @@ impl Requests {
             polls: AppliedPolls::default(),
             proposals: Proposals::default(),
             grants: Grants::default(),
+            earlier_writes: None,
             outcome_costs: Vec::new(),
             entry_cost: 0,
             slices: APPLY_SLICES,

@@ -146,6 +146,12 @@ impl Proposals {
         self.open
     }
 
+    /// The entries of the open proposals with a higher ID than `id`.
+    pub(super) fn entries_after(&self, id: u64) -> impl Iterator<Item = &Bytes> {
+        let later = self.queue.range(self.queue.partition_point(|open| open.id <= id)..);
+        later.filter_map(|open| open.entry.as_ref().map(|(_, data)| data))
+    }
+
     /// Makes the proposals that wait for a retry due now. Called when there is a new leader.
     pub(in crate::node) fn expedite(&mut self) {
         self.retry_ms = 0;

@@ -1,13 +1,14 @@
 //! Estimates the cost of a write from the keys that it will visit. Earlier writes of its client say little about that.
 //!
 //! The compares of a transaction are tried first, because most end at their first key, and rule out one branch. Earlier
-//! entries may still change their result, so the worst case counts a little too.
+//! entries may still change their result, so the worst case counts if one of them writes a deciding key. Otherwise it counts a
+//! little, because this member may not know them all.
 
 use bytes::Bytes;
 
 use super::flows::APPLIED_COST_MAX;
 use crate::apply::Applier;
-use crate::mvcc::{Interval, Reader};
+use crate::mvcc::{Interval, KeyRanges, Reader};
 use crate::node::PageWait;
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -34,6 +35,8 @@ const LOOKUPS_MAX: u32 = 256;
 const LOOKUPS_COST_MAX: u64 = 4_000_000;
 /// The worst case counts with this fraction.
 const WORST_CASE_SHARE: u64 = 256;
+/// From this worst case on, the earlier writes are searched.
+const SEARCH_COST_MIN: u64 = 1_000_000;
 /// If the flow's last writes were cheap, the window has room for this many, whatever their worst case.
 const CHEAP_WRITES_MIN: u64 = 48;
 /// An entry that is lost holds up the other writes for as long as its estimate. So that is a second at most.
@@ -52,6 +55,8 @@ struct Estimator<'r> {
     lookups: u32,
     /// The store's cost at which the lookups end.
     cost_max: u64,
+    /// The compared ranges on which a lower cost than the worst one depends.
+    deciding: KeyRanges,
 }
 
 /// The cost in the applied state, and the highest one for any result of the compares.
@@ -62,20 +67,24 @@ struct Cost {
 }
 
 impl Estimator<'_> {
-    fn of(applier: &Applier, write: &Write, worst_max: u64) -> u64 {
+    /// Also returns the deciding ranges.
+    fn of(applier: &Applier, write: &Write) -> (Cost, KeyRanges) {
         let reader = applier.mvcc.reader(applier.store.view());
         let before = applier.store.cost();
-        let cost_max = before + LOOKUPS_COST_MAX;
-        let mut estimator =
-            Estimator { reader, steps: TRIED_KEYS, keys_left: EXAMINED_KEYS, lookups: 0, cost_max };
-        let rest = match write {
-            Write::Keys(request) => {
-                let Cost { now, worst } = estimator.request(request);
-                now.max((worst / WORST_CASE_SHARE).min(worst_max))
-            }
-            Write::Revoke(lease) => estimator.revocation(*lease),
+        let (cost_max, deciding) = (before + LOOKUPS_COST_MAX, Vec::new());
+        let mut estimator = Estimator {
+            reader,
+            steps: TRIED_KEYS,
+            keys_left: EXAMINED_KEYS,
+            lookups: 0,
+            cost_max,
+            deciding,
         };
-        rest.saturating_add(applier.store.cost() - before)
+        let cost = match write {
+            Write::Keys(request) => estimator.request(request),
+            Write::Revoke(lease) => Cost { now: estimator.revocation(*lease), worst: 0 },
+        };
+        (cost, estimator.deciding)
     }
 
     /// No tree counts the keys of a lease, so one with many fills the write window.
@@ -106,7 +115,8 @@ impl Estimator<'_> {
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> Cost {
-        let holds = self.reader.all_hold_within(&txn.compare, &mut self.steps).ok().flatten();
+        let tried = self.reader.all_hold_within(&txn.compare, &mut self.steps).ok().flatten();
+        let (holds, deciding) = tried.unzip();
         // The branch that would run gets the lookups first.
         let (first, second) = match holds {
             Some(false) => (&txn.failure, &txn.success),
@@ -116,7 +126,12 @@ impl Estimator<'_> {
         let compares: u64 = txn.compare.iter().map(|it| self.compare(it)).sum();
         let second = self.branch(second);
         let now = if holds.is_some() { first.now } else { compares + first.now.max(second.now) };
-        Cost { now, worst: compares + first.worst.max(second.worst) }
+        let worst = compares + first.worst.max(second.worst);
+        // Compares of single keys cost about the same for each result.
+        if worst > first.worst + txn.compare.len() as u64 * COMPARED_VALUE_COST {
+            self.deciding.extend(deciding.into_iter().flatten());
+        }
+        Cost { now, worst }
     }
 
     fn branch(&mut self, operations: &[RequestOp]) -> Cost {
@@ -177,10 +192,17 @@ impl Core {
             _ => txn_of(message).map(Request::RequestTxn).map(Write::Keys),
         };
         let Ok(write) = write else { return 0 };
-        let probe = |applier: &Applier| _ = Estimator::of(applier, &write, worst_max);
-        match self.node.waits_for_pages(&mut PageWait::default(), probe) {
-            true => (limits::UNKNOWN_WRITE_COST * u64::from(parts)).min(APPLIED_COST_MAX),
-            false => Estimator::of(&self.node.applier, &write, worst_max).min(COST_MAX),
+        let probe = |applier: &Applier| _ = Estimator::of(applier, &write);
+        if self.node.waits_for_pages(&mut PageWait::default(), probe) {
+            return (limits::UNKNOWN_WRITE_COST * u64::from(parts)).min(APPLIED_COST_MAX);
         }
+        let before = self.node.applier.store.cost();
+        let (Cost { now, worst }, deciding) = Estimator::of(&self.node.applier, &write);
+        let intervals = deciding.iter().map(|[key, end]| Interval::new(key, end));
+        let cost = match worst >= now + SEARCH_COST_MIN && self.node.may_change(intervals) {
+            true => worst,
+            false => now.max((worst / WORST_CASE_SHARE).min(worst_max)),
+        };
+        (cost + self.node.applier.store.cost() - before).min(COST_MAX)
     }
 }

@@ -1,6 +1,7 @@
 //! Writes that take long to apply must enter the log one by one, because no other write can pass them.
 
 use super::flood::{DELETE, Flood, GRANT, PUT, REVOKE, TXN, op, put};
+use super::trio::Trio;
 use crate::apply::Slices;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -150,21 +151,85 @@ fn deletion_of_a_few_long_keys_runs_in_slices() {
     flood.finish();
 }
 
+/// A transaction that fails at once while `guard` does not exist. Otherwise it takes an estimated 152 ms for 20,000 keys.
+fn guarded() -> TxnRequest {
+    let mut txn = comparing("key/", 127);
+    txn.compare.insert(0, Compare { key: "guard".into(), result: 1, ..Default::default() });
+    txn
+}
+
 #[test]
-fn guard_that_an_earlier_entry_changes_lets_in_a_limited_number_of_long_writes() {
-    for (is_known_as_cheap, limits) in [(false, 1..=16), (true, 40..=48)] {
+fn long_writes_enter_the_log_one_by_one_behind_a_write_of_their_guard() {
+    let nested = |request| {
+        let inner = TxnRequest { success: vec![op(request)], ..Default::default() };
+        TxnRequest { success: vec![op(Request::RequestTxn(inner))], ..Default::default() }
+    };
+    let deleting = |key: &'static str, end: &'static str| {
+        let (key, range_end) = (key.into(), end.into());
+        Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+    };
+    let putting = |key| Request::RequestPut(put(key, Vec::new()));
+    // The transactions that are known as cheap may still meet a write of another member.
+    for (earlier, is_known_as_cheap, limits) in [
+        (putting("guard"), true, 1..=1),
+        (deleting("g", "h"), true, 1..=1),
+        (deleting("g", "guard"), true, 20..=48),
+        (putting("guard2"), true, 20..=48),
+        (putting("key/1"), true, 20..=48),
+        (putting("key/1"), false, 1..=16),
+    ] {
+        let mut flood = Flood::new(2);
+        flood.fill(20_000, 0);
+        if is_known_as_cheap {
+            flood.time(0, TXN, &guarded());
+        }
+        flood.call(1, TXN, &nested(earlier));
+        (0..200).for_each(|_| flood.call(0, TXN, &guarded()));
+        let proposed = flood.fixture.server.core.proposals.len() - 1;
+        assert!(limits.contains(&proposed), "{proposed} in {limits:?}");
+    }
+}
+
+#[test]
+fn failing_compare_of_a_range_depends_only_on_the_keys_up_to_its_failure() {
+    for (earlier, limits) in [("key/!", 1..=1), ("key/5", 40..=48)] {
         let mut flood = Flood::new(1);
         flood.fill(20_000, 0);
-        // Once the guard exists, each takes an estimated 152 ms.
         let mut txn = comparing("key/", 127);
-        txn.compare.insert(0, Compare { key: "guard".into(), result: 1, ..Default::default() });
-        if is_known_as_cheap {
-            flood.time(0, TXN, &txn);
-        }
-        flood.call(0, PUT, &put("guard", Vec::new()));
+        txn.compare[0].result = CompareResult::Equal as i32;
+        flood.time(0, TXN, &txn);
+        flood.call(0, PUT, &put(earlier, Vec::new()));
         (0..200).for_each(|_| flood.call(0, TXN, &txn));
         let proposed = flood.fixture.server.core.proposals.len() - 1;
-        assert!(limits.contains(&proposed), "{proposed}");
+        assert!(limits.contains(&proposed), "{proposed} in {limits:?}");
+    }
+}
+
+#[test]
+fn follower_counts_the_worst_case_until_its_write_of_the_guard_is_applied() {
+    let mut trio = Trio::new(true);
+    let at = trio.follower;
+    for chunk in 0..40 {
+        let puts =
+            (0..100).map(|n| op(Request::RequestPut(put(&format!("key/{chunk}/{n}"), Vec::new()))));
+        trio.ok(at, "KV/Txn", "", &TxnRequest { success: puts.collect(), ..Default::default() });
+    }
+    let mut txn = guarded();
+    // The guard stays closed.
+    txn.compare[0].result = CompareResult::Less as i32;
+    trio.ok(at, "KV/Txn", "", &txn);
+    for (is_written, limits) in [(true, 1..=1), (false, 20..=20)] {
+        if is_written {
+            let stream = trio.open(at, "KV/Put", "");
+            trio.send(at, stream, &put("guard", Vec::new()), true);
+        }
+        for _ in 0..20 {
+            let stream = trio.open(at, "KV/Txn", "");
+            trio.send(at, stream, &txn, true);
+        }
+        let proposed = trio.members[at].server.core.proposals.len() - usize::from(is_written);
+        assert!(limits.contains(&proposed), "{proposed} in {limits:?}");
+        trio.pass(2_000);
     }
 }
 
