@@ -61,7 +61,15 @@ impl Applier {
             return Ok(true);
         }
         let reader = self.mvcc.reader(self.store.view());
-        self.path.decide(&reader, txn, slices.compared_keys).map_err(MvccError::into_corruption)
+        // The steps over short keys are cheap, and one round of them would leave most of the iteration to the reads.
+        let end = self.store.cost().saturating_add(slices.cost / 3 * 2);
+        loop {
+            let is_decided = self.path.decide(&reader, txn, slices.compared_keys);
+            let is_decided = is_decided.map_err(MvccError::into_corruption)?;
+            if is_decided || self.store.cost() >= end {
+                return Ok(is_decided);
+            }
+        }
     }
 
     /// Whether the entry will succeed, and needs slices. A failing one is refused by the usual path.

@@ -446,7 +446,11 @@ impl Core {
     fn run_queue(&mut self, connections: &mut Connections, class: Class) {
         // Refused writes leave the window empty, so that does not end this loop.
         let mut total = 0;
+        let is_short = !class.is_write() && self.node.is_in_long_entry();
+        let spent_max =
+            if is_short { self.scheduler.spent + limits::LONG_ENTRY_READS_COST } else { u64::MAX };
         while total < limits::WRITE_WINDOW_COST
+            && self.scheduler.spent < spent_max
             && self.has_room(class)
             && let Some((user, flow)) = self.scheduler.queue(class).pop()
         {

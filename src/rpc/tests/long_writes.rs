@@ -1,6 +1,6 @@
 //! Writes that take long to apply must enter the log one by one, because no other write can pass them.
 
-use super::flood::{DELETE, Flood, GRANT, PUT, REVOKE, TXN, op, put};
+use super::flood::{DELETE, Flood, GRANT, PUT, RANGE, REVOKE, TXN, op, put};
 use super::trio::Trio;
 use crate::apply::Slices;
 use crate::proto::etcdserverpb::compare::CompareResult;
@@ -276,4 +276,28 @@ fn compares_of_keys_before_a_long_one_make_no_long_iteration() {
         let iterations = flood.time(0, TXN, &txn);
         assert_eq!(iterations > 5, is_long, "{iterations}");
     }
+}
+
+#[test]
+fn long_entry_gets_most_of_each_iteration_beside_a_flood_of_lists() {
+    let mut flood = Flood::new(3);
+    flood.fill(5_000, 0);
+    let cost = |flood: &Flood| flood.fixture.server.node().applier.store.cost();
+    let entry_takes = |flood: &mut Flood| {
+        let before = cost(flood);
+        flood.time(0, TXN, &comparing("key/", 127));
+        cost(flood) - before
+    };
+    let alone = entry_takes(&mut flood);
+    let (key, range_end) = ("key/".into(), "key0".into());
+    let list = RangeRequest {
+        key,
+        range_end,
+        min_mod_revision: 1 << 40,
+        serializable: true,
+        ..Default::default()
+    };
+    (0..900).for_each(|_| flood.call(1, RANGE, &list));
+    let beside = entry_takes(&mut flood);
+    assert!(!flood.open.is_empty() && beside < alone * 7 / 4, "{beside} against {alone}");
 }
