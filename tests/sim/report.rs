@@ -34,6 +34,8 @@ const RARE: [Mark; 6] = [
 pub struct Report {
     pub seeds: u64,
     pub simulated_us: u64,
+    /// The runs in which a small write has waited for the log without overload.
+    pub delaying_seeds: u64,
     pub counts: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
     pub life_faults: BTreeMap<String, u64>,
@@ -43,6 +45,8 @@ pub struct Report {
 impl Report {
     pub fn add(&mut self, world: &World) {
         self.seeds += 1;
+        self.delaying_seeds +=
+            u64::from(world.counts.contains_key("small writes that waited without overload"));
         self.simulated_us += world.now_us;
         for (what, count) in &world.counts {
             *self.counts.entry(what).or_default() += count;

@@ -147,6 +147,9 @@ fn search(first: u64, threads: usize, goes_on: impl Fn(u64, &Report) -> bool + S
     let (report, failed) = (report.into_inner().unwrap(), failed.into_inner().unwrap());
     report.print(started.elapsed());
     assert!(failed.is_empty(), "{} seeds have failed: {failed:?}", failed.len());
+    // Only late proposals may delay a small write. That happens in about one run of 800.
+    let delaying = report.delaying_seeds;
+    assert!(delaying <= 1 + report.seeds / 100, "small writes have waited in {delaying} runs");
     report
 }
 
