@@ -115,27 +115,30 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether a grant of `given` alone could list its range twice in `role`.
-    pub(crate) fn may_list_twice(&self, role: &str, given: &Permission) -> bool {
+    /// Whether a grant of `given` alone could list its range twice in `role`. `may_grow`: whether grants for other keys precede it.
+    pub(crate) fn may_list_twice(&self, role: &str, given: &Permission, may_grow: bool) -> bool {
         let granted = self.permissions_in(role);
         let same_key = with_key(granted, &given.key);
-        // After a grant by an earlier release, an etcd member may have another one first.
-        let is_first_known = same_key.len() == 1 || granted.len() < *go_sort::UNSTABLE.start();
-        same_key.iter().skip(is_first_known.into()).any(|it| it.range_end == given.range_end)
+        // In a large role, any grant can put another one first.
+        let keeps_order = !may_grow && granted.len() < *go_sort::UNSTABLE.start();
+        let skipped = usize::from(same_key.len() == 1 || keeps_order);
+        same_key.iter().skip(skipped).any(|it| it.range_end == given.range_end)
     }
 
-    /// Whether two permissions of `role` begin at the same key. Otherwise each [`Order`] is the same.
-    pub(crate) fn has_shared_keys(&self, role: &str) -> bool {
-        self.permissions_in(role).windows(2).any(|pair| pair[0].key == pair[1].key)
-    }
-
-    /// Whether the effect of a grant of `given` to `role` may depend on the [`Order`].
-    pub(crate) fn depends_on_order(&self, role: &str, given: &Permission) -> bool {
+    /// Whether the effect of a grant of `given` to `role` may depend on the [`Order`], if up to `others` unknown grants precede it.
+    pub(crate) fn may_depend_on_order(
+        &self,
+        role: &str,
+        given: &Permission,
+        others: usize,
+    ) -> bool {
         let granted = self.permissions_in(role);
-        let shares_key =
-            with_key(granted, &given.key).iter().any(|it| it.range_end != given.range_end);
-        granted.len() + 1 >= *go_sort::UNSTABLE.start()
-            && (shares_key || self.has_shared_keys(role))
+        let may_share_key = || {
+            others > 0
+                || with_key(granted, &given.key).iter().any(|it| it.range_end != given.range_end)
+                || granted.windows(2).any(|pair| pair[0].key == pair[1].key)
+        };
+        granted.len() + others + 1 >= *go_sort::UNSTABLE.start() && may_share_key()
     }
 
     fn permissions_in(&self, role: &str) -> &[Permission] {

@@ -6,6 +6,7 @@
 //! etcd and earlier releases sort the permissions differently (`auth::Order`). A grant has etcd's order if the cluster has etcd
 //! members. A member that moves to etcd later must not get the other grants, if that matters.
 
+use std::cell::LazyCell;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
@@ -23,9 +24,9 @@ use crate::raft::{self, Entry, EntryKind};
 
 #[derive(Default)]
 pub(super) struct Grants {
-    /// The index of each grant that this leader has appended and not yet applied, and a hash of its role and start key. The
-    /// limits of the log bound their number.
-    unapplied: VecDeque<(u64, u64)>,
+    /// The index of each grant that this leader has appended and not yet applied, and the hashes of its role and its start key.
+    /// The limits of the log bound their number.
+    unapplied: VecDeque<(u64, [u64; 2])>,
     /// The index of the last grant that has caused a warning.
     withheld: u64,
 }
@@ -50,25 +51,27 @@ impl Node {
             return Err(Refusal::Invalid);
         }
         let entry = if self.etcd_members() > 0 { envelope::with_etcd_order(entry) } else { entry };
-        let hash = FxBuildHasher.hash_one((&role, &given.key));
-        let needs_revocation =
-            self.may_have_unapplied_grant(hash) || self.applier.auth.may_list_twice(&role, &given);
+        let hashes = [role.as_bytes(), &given.key].map(|it| FxBuildHasher.hash_one(it));
+        let needs_revocation = self.needs_revocation(&role, &given, hashes);
         let index = if needs_revocation {
             let revocation = self.revocation(&who, Omitted::of_entry(&entry), role, given);
             self.raft.propose_pair(revocation, entry)
         } else {
             self.raft.propose(entry)
         };
-        self.requests.grants.unapplied.push_back((index.map_err(refusal_of)?.0, hash));
+        self.requests.grants.unapplied.push_back((index.map_err(refusal_of)?.0, hashes));
         Ok(())
     }
 
-    /// Whether the log may have another grant with this `hash` of role and start key. A needless revocation does no harm.
-    fn may_have_unapplied_grant(&mut self, hash: u64) -> bool {
+    /// In doubt the result is true: a needless revocation fails, or is undone by the grant.
+    fn needs_revocation(&mut self, role: &str, given: &Permission, hashes: [u64; 2]) -> bool {
         let (applied, grants) = (self.applier.applied_index(), &mut self.requests.grants.unapplied);
         grants.retain(|(index, _)| *index > applied);
+        let may_grow = grants.iter().any(|(_, other)| other[0] == hashes[0]);
         // The entries of earlier leaders are not in the list.
-        self.applier.applied_term() < self.raft.term().0 || grants.iter().any(|it| it.1 == hash)
+        self.applier.applied_term() < self.raft.term().0
+            || grants.iter().any(|(_, other)| *other == hashes)
+            || self.applier.auth.may_list_twice(role, given, may_grow)
     }
 
     /// The entry has the user and the omitted checks of the grant, so that both are permitted or none.
@@ -89,16 +92,26 @@ impl Node {
         entry
     }
 
-    /// Whether `entry` is a grant after which etcd could have the permissions in another order than ringd.
-    pub(crate) fn differs_in_etcd(&self, entry: &Entry) -> bool {
-        let is_stable = entry.kind == EntryKind::Normal
-            && envelope::is_grant(&entry.data)
-            && !envelope::has_etcd_order(&entry.data);
-        let grant = is_stable.then(|| valid_grant(&entry.data)).flatten();
-        grant.is_some_and(|(_, role, given)| match entry.index.0 <= self.applier.applied_index() {
-            true => self.applier.auth.has_shared_keys(&role),
-            false => self.applier.auth.depends_on_order(&role, &given),
-        })
+    /// The index of the first grant in `entries` after which etcd could have the permissions in another order than ringd.
+    pub(crate) fn first_differing_in_etcd<'e>(
+        &self,
+        entries: impl Iterator<Item = &'e Entry>,
+    ) -> Option<u64> {
+        let is_grant = |it: &&Entry| it.kind == EntryKind::Normal && envelope::is_grant(&it.data);
+        let unapplied = LazyCell::new(|| self.raft.unapplied().filter(is_grant).count());
+        let may_differ = |entry: &&Entry| {
+            // The role may have been much larger at an applied entry.
+            entry.index.0 <= self.applier.applied_index()
+                || valid_grant(&entry.data).is_some_and(|(_, role, given)| {
+                    self.applier.auth.may_depend_on_order(
+                        &role,
+                        &given,
+                        unapplied.saturating_sub(1),
+                    )
+                })
+        };
+        let mut stable = entries.filter(is_grant).filter(|it| !envelope::has_etcd_order(&it.data));
+        stable.find(may_differ).map(|it| it.index.0)
     }
 
     /// Whether `message` would give such a grant to a member that has moved to etcd since. That one gets a snapshot instead.
@@ -108,8 +121,7 @@ impl Node {
         if !self.is_etcd(message.to) {
             return false;
         }
-        let Some(grant) = entries.iter().find(|it| self.differs_in_etcd(it)) else { return false };
-        let index = grant.index.0;
+        let Some(index) = self.first_differing_in_etcd(entries.iter()) else { return false };
         if index <= self.applier.applied_index() {
             self.raft.send_snapshot_to(message.to);
         } else if std::mem::replace(&mut self.requests.grants.withheld, index) != index {

@@ -110,11 +110,13 @@ fn leader_refuses_a_grant_that_makes_its_role_too_large() {
     assert_eq!(listed(&mut net, leader).len(), 16);
 }
 
-/// Gives the role twelve permissions, of which two begin at the same key. Returns a grant after which etcd has these two in
-/// the opposite order.
-fn fill_role(net: &mut Net) -> Permission {
+/// Twelve start keys. After a grant for `g`, etcd has the two equal ones in the opposite order.
+const KEYS: &str = "abcdeppvwxyz";
+
+/// Gives the role a permission for each of `keys`, and returns one for `g`.
+fn fill_role(net: &mut Net, keys: &str) -> Permission {
     let leader = net.leader();
-    for (at, key) in "abcdeppvwxyz".chars().enumerate() {
+    for (at, key) in keys.chars().enumerate() {
         propose(net, leader, &permission(Type::Read, &key.to_string(), &format!("~{at:02}")));
         net.run(200);
     }
@@ -130,7 +132,7 @@ fn say_is_etcd(net: &mut Net, at: u64, member: u64) {
 fn grant_has_the_order_of_etcd_only_beside_an_etcd_member() {
     for (has_etcd, ends) in [(false, ["~05", "~06"]), (true, ["~06", "~05"])] {
         let mut net = with_role();
-        let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net));
+        let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net, KEYS));
         net.isolate(6 - leader - follower);
         if has_etcd {
             say_is_etcd(&mut net, leader, 6 - leader - follower);
@@ -149,16 +151,54 @@ fn member_that_has_moved_to_etcd_gets_a_snapshot_in_place_of_a_grant_with_anothe
     // A leader ignores an etcd member that has never published its URLs.
     (1..=3).for_each(|id| net.node(id).options.client_urls = vec![format!("http://c{id}")]);
     net.run(3_000);
-    let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net));
+    let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net, KEYS));
     net.isolate(follower);
     propose(&mut net, leader, &last);
     let grant = net.node(leader).raft().unapplied().last().unwrap().clone();
-    assert!(net.node(leader).differs_in_etcd(&grant), "`export` would accept it");
     net.run(100);
+    // The role no longer shows that the order has mattered.
+    ask(&mut net, leader, Kind::RoleDelete, &pb::AuthRoleDeleteRequest { role: "r".to_owned() });
     net.heal();
     net.until("a snapshot", |net| {
         say_is_etcd(net, leader, follower);
         assert!(net.node(follower).raft().last_index() < grant.index);
         net.node(leader).raft().pending_snapshot(NodeId(follower)) >= Some(grant.index)
     });
+}
+
+#[test]
+fn grant_replaces_its_range_behind_an_unapplied_one_that_reorders_the_role() {
+    let mut net = with_role();
+    let (leader, follower, last) = (net.leader(), net.follower(), fill_role(&mut net, KEYS));
+    net.isolate(follower);
+    say_is_etcd(&mut net, leader, follower);
+    let changed = permission(Type::Write, "p", "~05");
+    [&last, &changed].into_iter().for_each(|it| propose(&mut net, leader, it));
+    let mut found = listed(&mut net, leader);
+    found.retain(|it| it.range_end == changed.range_end);
+    assert_eq!(found, [changed]);
+}
+
+#[test]
+fn unapplied_grants_differ_in_etcd_if_together_they_make_a_role_large() {
+    for (keys, more, differs) in [
+        (KEYS, "g", true),
+        (&KEYS[1..], "g", false),
+        (&KEYS[1..], "ag", true),
+        ("abcdeopvwxyz", "g", false),
+        ("abcdeopvwxyz", "p", true),
+    ] {
+        let mut net = with_role();
+        let leader = net.leader();
+        fill_role(&mut net, keys);
+        more.chars().for_each(|key| {
+            propose(&mut net, leader, &permission(Type::Read, &key.to_string(), ""))
+        });
+        let node = net.node(leader);
+        assert_eq!(
+            node.first_differing_in_etcd(node.raft().unapplied()).is_some(),
+            differs,
+            "{keys} {more}"
+        );
+    }
 }

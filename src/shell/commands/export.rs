@@ -62,12 +62,11 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
     if let Some(loss) = offline::lost_segment(&source, node.durable_segment()) {
         return Err(format!("{}: {loss}", source.wal_path().display()));
     }
-    if let Some(entry) = node.raft().unapplied().find(|it| node.differs_in_etcd(it)) {
+    if let Some(index) = node.first_differing_in_etcd(node.raft().unapplied()) {
         return Err(format!(
-            "{}: entry {} grants a permission, and is not known to be committed; etcd could apply it differently. Start \
+            "{}: entry {index} grants a permission, and is not known to be committed; etcd could apply it differently. Start \
              all members with ringd once more, stop them with SIGTERM, and export all of them again",
-            data_dir.display(),
-            entry.index
+            data_dir.display()
         ));
     }
     let in_target = |error: io::Error| format!("{}: {error}", target.display());
