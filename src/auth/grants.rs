@@ -96,7 +96,12 @@ impl Auth {
 
     /// The auth revision of the permissions that are in effect.
     pub(crate) fn effective_revision(&self) -> u64 {
-        self.revision - u64::from(self.replacing.is_some())
+        self.revision - u64::from(self.is_replacing())
+    }
+
+    #[inline]
+    pub(crate) fn is_replacing(&self) -> bool {
+        self.replacing.is_some()
     }
 
     fn remove_permission(

@@ -35,8 +35,10 @@ impl Node {
         {
             // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
             let cost = self.applier.store.cost();
-            let is_enough = applied == most || bytes >= APPLY_BYTES_MAX || cost >= cost_max;
+            let is_enough = applied >= most || bytes >= APPLY_BYTES_MAX || cost >= cost_max;
             let is_later = dated_to.is_some_and(|last| entry.index > last);
+            // A backup must not end between a revocation and its grant.
+            let is_enough = is_enough && !self.applier.auth.is_replacing();
             if is_enough || (applied > 0 && (is_later || envelope::is_compaction(&entry.data))) {
                 self.requests.committed.push_front(entry);
                 break;

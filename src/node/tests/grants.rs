@@ -202,3 +202,18 @@ fn unapplied_grants_differ_in_etcd_if_together_they_make_a_role_large() {
         );
     }
 }
+
+#[test]
+fn costly_revocation_is_applied_in_one_batch_with_its_grant() {
+    let mut net = with_role();
+    let leader = net.leader();
+    propose(&mut net, leader, &permission(Type::Read, &"k".repeat(1_000_000), ""));
+    for given in lowering() {
+        propose(&mut net, leader, &given);
+        for _ in 0..20 {
+            net.step();
+            assert!((1..=3).all(|id| !net.node(id).applier.auth.is_replacing()));
+        }
+    }
+    assert_eq!(listed(&mut net, leader).len(), 3);
+}
