@@ -298,6 +298,9 @@ fn large_role_has_the_same_order_on_etcd_and_ringd_members() {
     };
     cluster.ctl(0, &["role", "add", "replayed"]);
     (0..40).for_each(|number| grant(&cluster, 0, "replayed", number));
+    let endpoints = format!("--endpoints=http://{}", cluster.members[0].client);
+    let report = super::ringd(&["migrate", "check", &endpoints]).unwrap();
+    assert!(report.contains("role \"replayed\" has more than 12"), "{report}");
     let ringd = cluster.join(0, RINGD);
     assert_eq!(listed(&cluster, ringd, "replayed"), listed(&cluster, 0, "replayed"));
     for (round, leader) in [0, 0, ringd, ringd].into_iter().enumerate() {

@@ -4,7 +4,10 @@ use super::report::Report;
 use crate::apply::omitted::Omitted;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
-use crate::proto::etcdserverpb::{AuthRoleListResponse, AuthUserListResponse, StatusResponse};
+use crate::proto::etcdserverpb::{
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthUserListResponse,
+    StatusResponse,
+};
 use crate::shell::commands::ctl::{Context, verify};
 use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, VERSION, minor_of};
 
@@ -46,11 +49,23 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
     }
     // These calls have empty requests. Their responses fail to decode if a name is not UTF-8.
     let users = context.try_call::<AuthUserListResponse>(Method::UserList, &()).err();
-    let roles = context.try_call::<AuthRoleListResponse>(Method::RoleList, &()).err();
-    if users.iter().chain(&roles).any(|error| error.to_string().contains("UTF-8")) {
+    let roles = context.try_call::<AuthRoleListResponse>(Method::RoleList, &());
+    if users.iter().chain(roles.as_ref().err()).any(|error| error.to_string().contains("UTF-8")) {
         report.blocks(
             "the name of a user or role is not valid UTF-8; replace it with one whose name is",
         );
+    }
+    for role in roles.map(|list| list.roles).unwrap_or_default() {
+        let request = AuthRoleGetRequest { role };
+        let found = context.try_call::<AuthRoleGetResponse>(Method::RoleGet, &request);
+        let granted = found.map(|it| it.perm).unwrap_or_default();
+        if granted.len() > 12 && granted.windows(2).any(|pair| pair[0].key == pair[1].key) {
+            report.differs(&format!(
+                "role {:?} has more than 12 permissions, and two begin at the same key; unless `etcd --version` shows Go 1.24 \
+                 or later, grant it nothing while etcd and ringd members run together",
+                request.role
+            ));
+        }
     }
     report.note("keys of the v2 API and the log show only in a data directory; `ringd adopt` checks them first");
     Ok(())
