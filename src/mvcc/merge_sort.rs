@@ -282,6 +282,11 @@ fn value<'a>(
 }
 
 fn compare(sort: Sort, (a, a_value): &Keyed<'_>, (b, b_value): &Keyed<'_>) -> Ordering {
-    let by_value = if sort.descending { b_value.cmp(a_value) } else { a_value.cmp(b_value) };
-    a.rank.cmp(&b.rank).then(by_value).then(a.ordinal.cmp(&b.ordinal))
+    // Other sorts have empty values. Comparing even those is slow in glibc's `memcmp` for AVX-512.
+    let by_value = || match (sort.by_value(), sort.descending) {
+        (false, _) => Ordering::Equal,
+        (true, false) => a_value.cmp(b_value),
+        (true, true) => b_value.cmp(a_value),
+    };
+    a.rank.cmp(&b.rank).then_with(by_value).then(a.ordinal.cmp(&b.ordinal))
 }
