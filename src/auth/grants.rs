@@ -20,6 +20,25 @@ pub(crate) enum Order {
     Etcd,
 }
 
+/// An upper bound on the permissions of a role.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    len: usize,
+    /// Whether two of them may begin at the same key.
+    shares_key: bool,
+}
+
+impl Shape {
+    pub fn after(self, grants: usize, shares_key: bool) -> Shape {
+        Shape { len: self.len + grants, shares_key: self.shares_key || shares_key }
+    }
+
+    /// Whether the [`Order`] may matter for the grant that has led to this shape.
+    pub fn depends_on_order(self) -> bool {
+        self.shares_key && self.len >= *go_sort::UNSTABLE.start()
+    }
+}
+
 impl Auth {
     pub(crate) fn grant_permission(
         &mut self,
@@ -130,20 +149,17 @@ impl Auth {
         same_key.iter().skip(skipped).any(|it| it.range_end == given.range_end)
     }
 
-    /// Whether the effect of a grant of `given` to `role` may depend on the [`Order`], if up to `others` unknown grants precede it.
-    pub(crate) fn may_depend_on_order(
-        &self,
-        role: &str,
-        given: &Permission,
-        others: usize,
-    ) -> bool {
+    pub(crate) fn shape_of(&self, role: &str) -> Shape {
         let granted = self.permissions_in(role);
-        let may_share_key = || {
-            others > 0
-                || with_key(granted, &given.key).iter().any(|it| it.range_end != given.range_end)
-                || granted.windows(2).any(|pair| pair[0].key == pair[1].key)
-        };
-        granted.len() + others + 1 >= *go_sort::UNSTABLE.start() && may_share_key()
+        let shares_key = granted.windows(2).any(|pair| pair[0].key == pair[1].key);
+        Shape { len: granted.len(), shares_key }
+    }
+
+    /// Whether `role` has another range with the start key of `given`.
+    pub(crate) fn shares_key(&self, role: &str, given: &Permission) -> bool {
+        with_key(self.permissions_in(role), &given.key)
+            .iter()
+            .any(|it| it.range_end != given.range_end)
     }
 
     fn permissions_in(&self, role: &str) -> &[Permission] {

@@ -35,7 +35,7 @@ use prost::Message;
 
 pub use change::encode_hash;
 pub use error::AuthError;
-pub(crate) use grants::Order;
+pub(crate) use grants::{Order, Shape};
 pub use limits::NAME_BYTES_MAX;
 pub use permissions::Right;
 pub(crate) use permissions::is_valid;

@@ -2,11 +2,7 @@
 //!
 //! A grant alone can keep the former permission on its range (`auth::grants`). The leader then puts a revocation of that
 //! range directly before it. etcd and all releases apply these two entries alike, so the cluster needs no level for this.
-//!
-//! etcd and earlier releases sort the permissions differently (`auth::Order`). A grant has etcd's order if the cluster has etcd
-//! members. A member that moves to etcd later must not get the other grants, if that matters.
 
-use std::cell::LazyCell;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
@@ -20,15 +16,16 @@ use crate::auth::{self, Identity};
 use crate::node::{Node, Omitted, Refusal};
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::AuthRoleRevokePermissionRequest;
-use crate::raft::{self, Entry, EntryKind};
 
 #[derive(Default)]
 pub(super) struct Grants {
     /// The index of each grant that this leader has appended and not yet applied, and the hashes of its role and its start key.
     /// The limits of the log bound their number.
     unapplied: VecDeque<(u64, [u64; 2])>,
-    /// The index of the last grant that has caused a warning.
-    withheld: u64,
+    /// The index of the last withheld grant that has caused a warning.
+    pub withheld: u64,
+    /// The earliest time of the next warning about a grant that waits.
+    pub warns_ms: u64,
 }
 
 impl Node {
@@ -50,9 +47,13 @@ impl Node {
         if auth.require_admin(&who).is_ok() && auth.would_outgrow(&role, &given, true) {
             return Err(Refusal::Invalid);
         }
-        let entry = if self.etcd_members() > 0 { envelope::with_etcd_order(entry) } else { entry };
         let hashes = [role.as_bytes(), &given.key].map(|it| FxBuildHasher.hash_one(it));
-        let needs_revocation = self.needs_revocation(&role, &given, hashes);
+        let earlier = self.unapplied_grants(hashes);
+        let entry = self.with_order(entry, &role, &given, earlier.map(|(count, _)| count))?;
+        // A needless revocation fails, or is undone by the grant.
+        let needs_revocation = earlier.is_none_or(|(count, has_key)| {
+            has_key || self.applier.auth.may_list_twice(&role, &given, count > 0)
+        });
         let index = if needs_revocation {
             let revocation = self.revocation(&who, Omitted::of_entry(&entry), role, given);
             self.raft.propose_pair(revocation, entry)
@@ -63,15 +64,14 @@ impl Node {
         Ok(())
     }
 
-    /// In doubt the result is true: a needless revocation fails, or is undone by the grant.
-    fn needs_revocation(&mut self, role: &str, given: &Permission, hashes: [u64; 2]) -> bool {
+    /// The number of unapplied grants for a role, and whether one has the same start key. `None` if entries of earlier leaders
+    /// are unapplied, because those are not in the list.
+    fn unapplied_grants(&mut self, hashes: [u64; 2]) -> Option<(usize, bool)> {
         let (applied, grants) = (self.applier.applied_index(), &mut self.requests.grants.unapplied);
         grants.retain(|(index, _)| *index > applied);
-        let may_grow = grants.iter().any(|(_, other)| other[0] == hashes[0]);
-        // The entries of earlier leaders are not in the list.
-        self.applier.applied_term() < self.raft.term().0
-            || grants.iter().any(|(_, other)| *other == hashes)
-            || self.applier.auth.may_list_twice(role, given, may_grow)
+        let count = grants.iter().filter(|(_, other)| other[0] == hashes[0]).count();
+        let has_key = grants.iter().any(|(_, other)| *other == hashes);
+        (self.applier.applied_term() == self.raft.term().0).then_some((count, has_key))
     }
 
     /// The entry has the user and the omitted checks of the grant, so that both are permitted or none.
@@ -92,48 +92,6 @@ impl Node {
         entry
     }
 
-    /// The index of the first grant in `entries` after which etcd could have the permissions in another order than ringd.
-    pub(crate) fn first_differing_in_etcd<'e>(
-        &self,
-        entries: impl Iterator<Item = &'e Entry>,
-    ) -> Option<u64> {
-        let is_grant = |it: &&Entry| it.kind == EntryKind::Normal && envelope::is_grant(&it.data);
-        let unapplied = LazyCell::new(|| self.raft.unapplied().filter(is_grant).count());
-        let may_differ = |entry: &&Entry| {
-            // The role may have been much larger at an applied entry.
-            entry.index.0 <= self.applier.applied_index()
-                || valid_grant(&entry.data).is_some_and(|(_, role, given)| {
-                    self.applier.auth.may_depend_on_order(
-                        &role,
-                        &given,
-                        unapplied.saturating_sub(1),
-                    )
-                })
-        };
-        let mut stable = entries.filter(is_grant).filter(|it| !envelope::has_etcd_order(&it.data));
-        stable.find(may_differ).map(|it| it.index.0)
-    }
-
-    /// Whether `message` would give such a grant to a member that has moved to etcd since. That one gets a snapshot instead.
-    #[inline]
-    pub(in crate::node) fn withholds_grant(&mut self, message: &raft::Message) -> bool {
-        let raft::Body::Append { entries, .. } = &message.body else { return false };
-        if !self.is_etcd(message.to) {
-            return false;
-        }
-        let Some(index) = self.first_differing_in_etcd(entries.iter()) else { return false };
-        if index <= self.applier.applied_index() {
-            self.raft.send_snapshot_to(message.to);
-        } else if std::mem::replace(&mut self.requests.grants.withheld, index) != index {
-            tracing::warn!(
-                member = %format_args!("{:x}", message.to.0),
-                remedy = "if writes do not resume, start the other ringd members; if there are none, stop this leader for ten seconds",
-                "an etcd member gets no entries until the ringd members have committed a grant of a permission"
-            );
-        }
-        true
-    }
-
     /// Appends the revocation of a grant that a change of the leader has dropped.
     #[cfg(test)]
     pub(crate) fn append_revocation_alone(&mut self, role: &str, given: Permission) {
@@ -144,7 +102,7 @@ impl Node {
 }
 
 /// The user, the role and the permission of the grant in `entry`.
-fn valid_grant(entry: &Bytes) -> Option<(Identity, String, Permission)> {
+pub(super) fn valid_grant(entry: &Bytes) -> Option<(Identity, String, Permission)> {
     let DecodedEntry { who, request, .. } = envelope::unwrap(entry.clone()).ok()?;
     let Request::Auth(request) = request else { return None };
     let auth::Request::RoleGrantPermission(grant) = *request else { return None };

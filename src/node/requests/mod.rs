@@ -7,6 +7,7 @@ pub(super) mod audit;
 mod backlog;
 pub(super) mod delay_limit;
 mod earlier_writes;
+mod grant_order;
 mod grants;
 pub(super) mod ids;
 mod lease_expiry;

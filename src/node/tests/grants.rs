@@ -1,8 +1,9 @@
 //! A grant replaces the permission on its range, whichever member proposes it and whatever the log still holds.
 
-use super::cluster::Net;
+use super::cluster::{Net, newcomer};
 use super::*;
 use crate::auth::Kind;
+use crate::membership::Change;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
@@ -187,6 +188,7 @@ fn unapplied_grants_differ_in_etcd_if_together_they_make_a_role_large() {
         (&KEYS[1..], "ag", true),
         ("abcdeopvwxyz", "g", false),
         ("abcdeopvwxyz", "p", true),
+        ("abcdeopvwxyz", "gh", false),
     ] {
         let mut net = with_role();
         let leader = net.leader();
@@ -195,11 +197,7 @@ fn unapplied_grants_differ_in_etcd_if_together_they_make_a_role_large() {
             propose(&mut net, leader, &permission(Type::Read, &key.to_string(), ""))
         });
         let node = net.node(leader);
-        assert_eq!(
-            node.first_differing_in_etcd(node.raft().unapplied()).is_some(),
-            differs,
-            "{keys} {more}"
-        );
+        assert_eq!(node.grants_that_differ_in_etcd().next().is_some(), differs, "{keys} {more}");
     }
 }
 
@@ -216,4 +214,23 @@ fn costly_revocation_is_applied_in_one_batch_with_its_grant() {
         }
     }
     assert_eq!(listed(&mut net, leader).len(), 3);
+}
+
+#[test]
+fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
+    let mut net = with_role();
+    let (leader, last) = (net.leader(), fill_role(&mut net, &KEYS[1..]));
+    net.run(5_000);
+    net.change(leader, Change::Add(newcomer(4, false))).unwrap();
+    // After a restart, this is all that the leader knows of an etcd member.
+    net.node(leader).note_status(NodeId(4), None);
+    for (given, len) in [(&permission(Type::Read, "a", ""), 12), (&last, 12)] {
+        propose(&mut net, leader, given);
+        net.run(500);
+        assert_eq!(listed(&mut net, leader).len(), len);
+    }
+    say_is_etcd(&mut net, leader, 4);
+    net.run(500);
+    let found = listed(&mut net, leader);
+    assert_eq!((found.len(), &*found[6].range_end), (13, &b"~05"[..]), "{found:?}");
 }

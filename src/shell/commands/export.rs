@@ -62,7 +62,7 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
     if let Some(loss) = offline::lost_segment(&source, node.durable_segment()) {
         return Err(format!("{}: {loss}", source.wal_path().display()));
     }
-    if let Some(index) = node.first_differing_in_etcd(node.raft().unapplied()) {
+    if let Some(index) = node.grants_that_differ_in_etcd().next() {
         return Err(format!(
             "{}: entry {index} grants a permission, and is not known to be committed; etcd could apply it differently. Start \
              all members with ringd once more, stop them with SIGTERM, and export all of them again",

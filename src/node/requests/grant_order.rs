@@ -1,0 +1,116 @@
+//! Keeps the permissions of a role in the same order on ringd and etcd members.
+//!
+//! etcd and earlier releases sort them differently (`auth::Order`), so a grant is marked for etcd's order if the cluster has
+//! etcd members. etcd must not get an unmarked grant for which that matters. It gets a snapshot once the ringd members have
+//! committed the grant. So they must be able to do that alone.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::grants::valid_grant;
+use crate::apply::envelope;
+use crate::auth::Shape;
+use crate::membership::Member;
+use crate::node::{Node, Refusal};
+use crate::proto::authpb::Permission;
+use crate::raft::{self, Entry, EntryKind, NodeId};
+
+const WARNING_INTERVAL_MS: u64 = 10_000;
+
+impl Node {
+    /// Marks the `entry` that grants `given` to `role`, if etcd is a member. If the order matters, the entry waits while that is
+    /// unknown. `earlier` is the number of unapplied grants for the role.
+    pub(super) fn with_order(
+        &mut self,
+        entry: Bytes,
+        role: &str,
+        given: &Permission,
+        earlier: Option<usize>,
+    ) -> Result<Bytes, Refusal> {
+        if self.etcd_members() > 0 || envelope::has_etcd_order(&entry) {
+            return Ok(envelope::with_etcd_order(entry));
+        }
+        let mut members = self.applier.cluster.members();
+        let unknown = members.find(|it| !it.is_learner && !self.has_run_ringd(it)).map(|it| it.id);
+        let auth = &self.applier.auth;
+        let depends_on_order = |earlier: usize| {
+            let shares_key = earlier > 0 || auth.shares_key(role, given);
+            auth.shape_of(role).after(earlier + 1, shares_key).depends_on_order()
+        };
+        let has_doubt = || unknown.is_some() || self.is_changing_members();
+        if !(earlier.is_none_or(depends_on_order) && has_doubt()) {
+            return Ok(entry);
+        }
+        if let Some(id) =
+            unknown.filter(|_| earlier == Some(0) && self.requests.grants.warns_ms <= self.now_ms)
+        {
+            self.requests.grants.warns_ms = self.now_ms + WARNING_INTERVAL_MS;
+            tracing::warn!(
+                member = %format_args!("{id:x}"),
+                remedy = "start that member, or remove it",
+                "a grant to a role with more than 12 permissions waits until it is known whether a member runs etcd"
+            );
+        }
+        Err(Refusal::Later)
+    }
+
+    /// Only `export` turns a ringd member into an etcd member, and that is for all members together.
+    fn has_run_ringd(&self, member: &Member) -> bool {
+        let id = NodeId(member.id);
+        // The first message of an etcd member says that it is one. `earlier_members` has those too.
+        self.is_heard(id)
+            || self.has_announced_level(id)
+            || self.status_of(id).is_some()
+            || self.applier.starts().of(member.id).is_some()
+    }
+
+    /// The index of each unapplied grant after which etcd could have the permissions in another order than ringd.
+    pub(crate) fn grants_that_differ_in_etcd(&self) -> impl Iterator<Item = u64> {
+        // For each role, also the range ends of its unapplied grants, by their start keys.
+        let mut roles: BTreeMap<String, (Shape, BTreeMap<Bytes, Bytes>)> = BTreeMap::new();
+        let auth = &self.applier.auth;
+        self.raft.unapplied().filter(|it| is_grant(it)).filter_map(move |entry| {
+            let (_, role, given) = valid_grant(&entry.data)?;
+            let is_shared = auth.shares_key(&role, &given);
+            let (shape, ends) =
+                roles.entry(role).or_insert_with_key(|role| (auth.shape_of(role), BTreeMap::new()));
+            let former = ends.insert(given.key, given.range_end.clone());
+            *shape = shape.after(1, is_shared || former.is_some_and(|end| end != given.range_end));
+            (shape.depends_on_order() && !envelope::has_etcd_order(&entry.data))
+                .then_some(entry.index.0)
+        })
+    }
+
+    /// Whether `message` would give an etcd member a grant that it may apply in another way.
+    #[inline]
+    pub(in crate::node) fn withholds_grant(&mut self, message: &raft::Message) -> bool {
+        let raft::Body::Append { entries, .. } = &message.body else { return false };
+        if !self.is_etcd(message.to) {
+            return false;
+        }
+        let unmarked =
+            entries.iter().filter(|it| is_grant(it) && !envelope::has_etcd_order(&it.data));
+        let unmarked = Vec::from_iter(unmarked.map(|it| it.index.0));
+        let Some(first) = unmarked.first() else { return false };
+        // The role may have been much larger at an applied entry.
+        if *first <= self.applier.applied_index() {
+            self.raft.send_snapshot_to(message.to);
+            return true;
+        }
+        let found = self.grants_that_differ_in_etcd().find(|it| unmarked.binary_search(it).is_ok());
+        let Some(index) = found else { return false };
+        if std::mem::replace(&mut self.requests.grants.withheld, index) != index {
+            tracing::warn!(
+                member = %format_args!("{:x}", message.to.0),
+                remedy = "if writes do not resume, start the other ringd members",
+                "an etcd member gets no entries until the ringd members have committed a grant of a permission"
+            );
+        }
+        true
+    }
+}
+
+fn is_grant(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && envelope::is_grant(&entry.data)
+}
