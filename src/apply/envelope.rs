@@ -204,6 +204,12 @@ pub(crate) fn is_grant(entry: &[u8]) -> bool {
     field_of(entry, auth::Kind::RoleGrantPermission as u32).is_some()
 }
 
+/// Whether an entry revokes a permission, or deletes a role.
+pub(crate) fn removes_permissions(entry: &[u8]) -> bool {
+    let kinds = [auth::Kind::RoleRevokePermission, auth::Kind::RoleDelete];
+    fields(entry).any(|(field, _)| kinds.iter().any(|it| *it as u32 == field))
+}
+
 pub(crate) fn mark_precedes_grant(entry: &mut Vec<u8>) {
     prost::encoding::bytes::encode(PRECEDES_GRANT_FIELD, &Vec::new(), entry);
 }

@@ -162,6 +162,12 @@ impl Auth {
             .any(|it| it.range_end != given.range_end)
     }
 
+    /// Whether a grant of `given` would change a permission of `role`, and add none.
+    pub(crate) fn is_first(&self, role: &str, given: &Permission) -> bool {
+        let first = with_key(self.permissions_in(role), &given.key).first();
+        first.is_some_and(|it| it.range_end == given.range_end)
+    }
+
     fn permissions_in(&self, role: &str) -> &[Permission] {
         self.roles.get(role).map_or(&[], |role| &role.key_permission)
     }

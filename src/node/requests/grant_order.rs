@@ -18,6 +18,14 @@ use crate::raft::{self, Entry, EntryKind, NodeId};
 
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
+/// What the unapplied grants up to some entry may make of a role.
+struct Growth {
+    shape: Shape,
+    /// The range ends of the added permissions, by their start keys.
+    ends: BTreeMap<Bytes, Bytes>,
+    may_be_reordered: bool,
+}
+
 impl Node {
     /// Marks the `entry` that grants `given` to `role`, if etcd is a member. If the order matters, the entry waits while that is
     /// unknown. `earlier` is the number of unapplied grants for the role.
@@ -67,17 +75,28 @@ impl Node {
 
     /// The index of each unapplied grant after which etcd could have the permissions in another order than ringd.
     pub(crate) fn grants_that_differ_in_etcd(&self) -> impl Iterator<Item = u64> {
-        // For each role, also the range ends of its unapplied grants, by their start keys.
-        let mut roles: BTreeMap<String, (Shape, BTreeMap<Bytes, Bytes>)> = BTreeMap::new();
-        let auth = &self.applier.auth;
-        self.raft.unapplied().filter(|it| is_grant(it)).filter_map(move |entry| {
-            let (_, role, given) = valid_grant(&entry.data)?;
-            let is_shared = auth.shares_key(&role, &given);
-            let (shape, ends) =
-                roles.entry(role).or_insert_with_key(|role| (auth.shape_of(role), BTreeMap::new()));
-            let former = ends.insert(given.key, given.range_end.clone());
-            *shape = shape.after(1, is_shared || former.is_some_and(|end| end != given.range_end));
-            (shape.depends_on_order() && !envelope::has_etcd_order(&entry.data))
+        let (auth, mut roles) = (&self.applier.auth, BTreeMap::<String, Growth>::new());
+        let mut may_have_removal = false;
+        let requests = self.raft.unapplied().filter(|it| it.kind == EntryKind::Normal);
+        requests.filter_map(move |entry| {
+            may_have_removal |= envelope::removes_permissions(&entry.data);
+            let (_, role, given) = is_grant(entry).then(|| valid_grant(&entry.data))??;
+            let (is_shared, is_first) =
+                (auth.shares_key(&role, &given), auth.is_first(&role, &given));
+            let growth = roles.entry(role).or_insert_with_key(|role| Growth {
+                shape: auth.shape_of(role),
+                ends: BTreeMap::new(),
+                may_be_reordered: false,
+            });
+            // A grant that only changes the type of a permission sorts nothing.
+            if is_first && !may_have_removal && !growth.may_be_reordered {
+                return None;
+            }
+            let former = growth.ends.insert(given.key, given.range_end.clone());
+            let is_shared = is_shared || former.is_some_and(|end| end != given.range_end);
+            growth.shape = growth.shape.after(1, is_shared);
+            growth.may_be_reordered = growth.shape.depends_on_order();
+            (growth.may_be_reordered && !envelope::has_etcd_order(&entry.data))
                 .then_some(entry.index.0)
         })
     }

@@ -234,3 +234,20 @@ fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
     let found = listed(&mut net, leader);
     assert_eq!((found.len(), &*found[6].range_end), (13, &b"~05"[..]), "{found:?}");
 }
+
+#[test]
+fn unapplied_grant_that_only_changes_a_type_differs_in_etcd_only_behind_a_revocation() {
+    for is_revoked in [false, true] {
+        let mut net = with_role();
+        let leader = net.leader();
+        fill_role(&mut net, KEYS);
+        if is_revoked {
+            let (role, key, range_end) = ("r".to_owned(), "p".into(), "~05".into());
+            let revoke =
+                pb::AuthRoleRevokePermissionRequest { role, key, range_end }.encode_to_vec();
+            net.node(leader).propose_for(None, Kind::RoleRevokePermission as u32, &revoke).unwrap();
+        }
+        propose(&mut net, leader, &permission(Type::Write, "p", "~05"));
+        assert_eq!(net.node(leader).grants_that_differ_in_etcd().count(), usize::from(is_revoked));
+    }
+}
