@@ -12,7 +12,7 @@ use crate::proto::decode_txn_up_to;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
-/// With more different deleted ranges, or more keys, any key counts as written.
+/// Every key counts as written beyond this many deleted ranges, or keys.
 const RANGES_MAX: usize = 64;
 const KEYS_MAX: usize = 25_000;
 /// The compares of a transaction are tried for about this many keys.
@@ -20,7 +20,7 @@ const TRIED_KEYS: u64 = 32;
 /// This much work in the store (`store::cost`) counts as one operation.
 const OPERATION_COST: u64 = 128;
 
-/// It holds slices of the entries.
+/// The write set of unapplied entries. Its keys are slices of those entries.
 #[derive(Default)]
 pub struct WrittenKeys {
     keys: BTreeSet<Bytes>,
@@ -81,8 +81,8 @@ impl WrittenKeys {
             self.ranges.len() > RANGES_MAX || self.keys.len() > KEYS_MAX || *budget == 0;
     }
 
-    /// The result of the compares, if no earlier write can change it. They are tried only if the transaction has a range: in
-    /// a flood of those, the branch that none takes would seem to open the guard of the next one.
+    /// The result of the compares, if no earlier write can change it. Only transactions with a range are evaluated.
+    /// Without this, their untaken branches would count as writes, and such transactions would enter the log one by one.
     fn certain_result(
         &self,
         txn: &TxnRequest,

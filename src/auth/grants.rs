@@ -20,7 +20,7 @@ pub(crate) enum Order {
     Etcd,
 }
 
-/// An upper bound on the permissions of a role.
+/// The worst-case number of a role's permissions, and whether their start keys repeat.
 #[derive(Clone, Copy)]
 pub(crate) struct Shape {
     len: usize,

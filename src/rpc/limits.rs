@@ -62,8 +62,8 @@ pub const CALL_BYTES: usize = 1 << 10;
 pub const CALL_COST: u64 = 2_000;
 /// Once the reads and streams of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
 pub const TURN_COST: u64 = 3_000_000;
-/// The waiting ones get only this much during a long entry. All writes wait for that entry, and so do linearizable reads once
-/// another member has applied it.
+/// The budget of queued reads and streams in each event-loop iteration of a long entry. It is small because all writes wait for
+/// that entry, and so do linearizable reads once another member has applied it.
 pub const LONG_ENTRY_READS_COST: u64 = QUANTUM_COST;
 /// A connection with at most this many open calls counts as modest.
 pub const FEW_CALLS: usize = 32;

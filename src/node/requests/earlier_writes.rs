@@ -1,4 +1,4 @@
-//! Which keys may change before a write that is proposed now. The entries are searched only on demand, and each about twice.
+//! Finds the keys that pending writes may change. The entries are scanned only on demand, and each about twice.
 
 use crate::apply::waiting_changes::SEARCHED_OPERATIONS;
 use crate::apply::written_keys::WrittenKeys;

@@ -18,7 +18,7 @@ use crate::raft::{self, Entry, EntryKind, NodeId};
 
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
-/// What the unapplied grants up to some entry may make of a role.
+/// The worst-case state of a role after the unapplied grants that were scanned so far.
 struct Growth {
     shape: Shape,
     /// The range ends of the added permissions, by their start keys.
@@ -27,8 +27,8 @@ struct Growth {
 }
 
 impl Node {
-    /// Marks the `entry` that grants `given` to `role`, if etcd is a member. If the order matters, the entry waits while that is
-    /// unknown. `earlier` is the number of unapplied grants for the role.
+    /// Marks the `entry` that grants `given` to `role`, if etcd is a member. The entry is deferred if its sort order matters
+    /// and a voter may run etcd. `earlier` is the number of unapplied grants for the role, if known.
     pub(super) fn with_order(
         &mut self,
         entry: Bytes,
