@@ -1,15 +1,21 @@
 //! Examines a running cluster before a migration.
 
+use prost::Message;
+
 use super::report::Report;
 use crate::apply::omitted::Omitted;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
-use crate::proto::etcdserverpb::{
-    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthUserListResponse,
-    StatusResponse,
-};
+use crate::proto::etcdserverpb::{AuthRoleGetRequest, AuthRoleGetResponse, StatusResponse};
 use crate::shell::commands::ctl::{Context, verify};
 use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, VERSION, minor_of};
+
+/// A list of users or roles. The generated types fail to decode if a name is not UTF-8.
+#[derive(Message)]
+struct Names {
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    names: Vec<Vec<u8>>,
+}
 
 pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure> {
     let members = verify::examine(context, &mut |what, result| {
@@ -47,15 +53,15 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
             "the members' releases check requests differently; give all etcd members the same one",
         );
     }
-    // These calls have empty requests. Their responses fail to decode if a name is not UTF-8.
-    let users = context.try_call::<AuthUserListResponse>(Method::UserList, &()).err();
-    let roles = context.try_call::<AuthRoleListResponse>(Method::RoleList, &());
-    if users.iter().chain(roles.as_ref().err()).any(|error| error.to_string().contains("UTF-8")) {
+    // These calls have empty requests.
+    let [users, roles] = [Method::UserList, Method::RoleList]
+        .map(|method| context.try_call::<Names>(method, &()).unwrap_or_default().names);
+    if users.iter().chain(&roles).any(|name| str::from_utf8(name).is_err()) {
         report.blocks(
             "the name of a user or role is not valid UTF-8; replace it with one whose name is",
         );
     }
-    for role in roles.map(|list| list.roles).unwrap_or_default() {
+    for role in roles.into_iter().filter_map(|name| String::from_utf8(name).ok()) {
         let request = AuthRoleGetRequest { role };
         let found = context.try_call::<AuthRoleGetResponse>(Method::RoleGet, &request);
         let granted = found.map(|it| it.perm).unwrap_or_default();
