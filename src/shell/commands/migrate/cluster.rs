@@ -68,7 +68,7 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
         if granted.len() > 12 && granted.windows(2).any(|pair| pair[0].key == pair[1].key) {
             report.differs(&format!(
                 "role {:?} has more than 12 permissions, and two begin at the same key; unless `etcd --version` shows Go 1.24 \
-                 or later, grant it nothing while etcd and ringd members run together",
+                 or later, compare its permissions on each new member, and grant it nothing until the migration ends",
                 request.role
             ));
         }
