@@ -123,7 +123,7 @@ pub struct KnownPeers {
     /// Whether the member has met a fork or set aside a store that may have been right, and no alarm says so yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_split_alarm_due: bool,
-    /// The members that have last connected with release 0.3.0 or an earlier one.
+    /// The members that have last connected with etcd, or with release 0.3.0 or an earlier one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub earlier_members: BTreeSet<u64>,
     /// Whether release 0.3.0 has written an earlier version of this file.

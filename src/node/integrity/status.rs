@@ -140,7 +140,7 @@ impl Node {
         earlier.contains(&member.id) || (is_upgraded && has_served && !is_known_new)
     }
 
-    /// The members that have last connected with an earlier release. The driver keeps them across restarts.
+    /// The members that have last connected with etcd or an earlier release. The driver keeps them across restarts.
     pub(crate) fn earlier_members(&self) -> &BTreeSet<u64> {
         &self.integrity.statuses.earlier
     }
