@@ -192,6 +192,25 @@ fn leader_rejects_proposals_above_uncommitted_bytes_limit() {
 }
 
 #[test]
+fn pair_of_entries_is_appended_whole_or_not_at_all() {
+    let mut config = Config::new(NodeId(1));
+    config.uncommitted_bytes_max = 3 * (100 + Entry::OVERHEAD_BYTES);
+    let configuration = Configuration::of_voters([NodeId(1)]);
+    let zero = (LogIndex(0), Term(0));
+    let mut raft =
+        Raft::new(config, HardState::default(), configuration, zero, Vec::new(), LogIndex(0))
+            .unwrap();
+    raft.campaign();
+    settle(&mut raft);
+    let data = |len: usize| Bytes::from(vec![0; len]);
+    let last = raft.propose(data(100)).unwrap();
+    let refused = raft.propose_pair(data(100), data(101));
+    assert!(matches!(refused, Err(ProposeError::TooManyUncommitted { .. })), "{refused:?}");
+    assert_eq!(raft.last_index(), last);
+    assert_eq!(raft.propose_pair(data(100), data(100)), Ok(last.next().next()));
+}
+
+#[test]
 fn committed_entries_are_returned_in_size_limited_batches() {
     let mut config = Config::new(NodeId(1));
     config.committed_bytes_max = 10 * (100 + Entry::OVERHEAD_BYTES);
