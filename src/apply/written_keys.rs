@@ -122,3 +122,36 @@ impl WrittenKeys {
             || self.ranges.iter().any(overlaps)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::envelope::wrap;
+    use crate::mvcc::tests::fixture::{Fixture, delete, put};
+    use crate::proto::etcdserverpb::LeaseRevokeRequest;
+
+    /// Whether a key that none of the `requests` names counts as written.
+    fn covers_other_keys(kind: Kind, requests: impl Iterator<Item = impl Message>) -> bool {
+        let (store, mut written, mut budget) = (Fixture::new(), WrittenKeys::default(), usize::MAX);
+        for request in requests {
+            let entry = wrap(1, kind, &request.encode_to_vec()).into();
+            written.add(&entry, &store.reader(), &mut budget);
+        }
+        written.overlaps(Interval::new(b"other", b""))
+    }
+
+    #[test]
+    fn lease_revocation_may_write_any_key() {
+        assert!(covers_other_keys(Kind::LeaseRevoke, [LeaseRevokeRequest { id: 7 }].into_iter()));
+    }
+
+    #[test]
+    fn any_key_counts_as_written_beyond_the_limits() {
+        for more in [0, 1] {
+            let puts = (0..KEYS_MAX + more).map(|at| put(&at.to_string(), ""));
+            assert_eq!(covers_other_keys(Kind::Put, puts), more > 0);
+            let deletions = (0..RANGES_MAX + more).map(|at| delete(&at.to_string(), "a"));
+            assert_eq!(covers_other_keys(Kind::DeleteRange, deletions), more > 0);
+        }
+    }
+}
