@@ -21,13 +21,7 @@ fn lowering() -> [Permission; 3] {
 }
 
 fn ask(net: &mut Net, at: u64, kind: Kind, request: &impl Message) -> Vec<u8> {
-    let id = net.node(at).propose_for(None, kind as u32, &request.encode_to_vec()).unwrap();
-    let mut outcome = None;
-    net.until("an outcome", |net| {
-        outcome = net.outcome(at, id);
-        outcome.is_some()
-    });
-    outcome.unwrap().unwrap().body
+    super::users::ask(net, at, None, kind as u32, request).unwrap()
 }
 
 /// Three members with the role `r`.

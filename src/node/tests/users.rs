@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb as pb;
 
 /// Proposes `request` at member `at` on behalf of the user `who`, and waits for its outcome. `field` is the request's
 /// field number in etcd's `InternalRaftRequest`.
-fn ask(
+pub(super) fn ask(
     net: &mut Net,
     at: u64,
     who: Option<&Identity>,
