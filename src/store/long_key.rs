@@ -33,28 +33,22 @@ use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// Size in bytes of each of the words that make up a key label. A tree node stores an overlong key as its first bytes
-/// plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// Size in bytes of each of the words that make up a key label.
 const WORD: usize = 8;
 /// The label given to the first overlong key with a given beginning. It is in the middle of the `u64` range, to leave
-/// room for later keys on both sides. A tree node stores an overlong key as its first bytes plus a label: a
-/// tie-breaking number that sorts keys whose first bytes are equal.
+/// room for later keys on both sides.
 const MIDDLE: u64 = 1 << 63;
 /// The gap left between labels when a new key sorts before or after all other keys with the same first bytes. The gap
-/// leaves room for later inserts. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking
-/// number that sorts keys whose first bytes are equal.
+/// leaves room for later inserts.
 const STEP: u64 = 1 << 32;
 /// Sets where a new label goes between two existing ones: about `2^-SHARE_BITS` of the gap away from one of them. That
-/// leaves most of the gap for further ascending or descending inserts. A tree node stores an overlong key as its first
-/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// leaves most of the gap for further ascending or descending inserts.
 const SHARE_BITS: u32 = 16;
 /// Minimum gap between two labels for a new label to fit between them without getting longer. The gap is measured as a
-/// 128-bit number. If it is smaller, the new label gets another 64-bit word. A tree node stores an overlong key as its
-/// first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// 128-bit number. If it is smaller, the new label gets another 64-bit word.
 const GAP_MIN: u128 = 1 << (SHARE_BITS + 1);
 /// Maximum length, in 64-bit words, of the labels that keys get when they are relabelled to make room. It is below
-/// [`LABEL_WORDS_MAX`], so that later inserts can use longer labels. A tree node stores an overlong key as its first
-/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// [`LABEL_WORDS_MAX`], so that later inserts can use longer labels.
 const SPREAD_WORDS_MAX: usize = LABEL_WORDS_MAX - 8;
 
 pub type Label = SmallVec<[u64; 4]>;
@@ -73,8 +67,7 @@ pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     stored
 }
 
-/// Extracts the label from `stored`, a key as a tree node stores it. A tree node stores an overlong key as its first
-/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// Extracts the label from `stored`, a key as a tree node stores it.
 pub fn label_of(stored: Parts<'_>) -> Label {
     let bytes: SmallVec<[u8; 64]> = stored.bytes().skip(KEY_INLINE_MAX).collect();
     let word = |chunk: &[u8]| {
@@ -104,9 +97,7 @@ pub struct Found {
     /// Whether the tree contains the searched key. If so, the field `above` describes that key itself, instead of the
     /// next greater key.
     pub exists: bool,
-    /// The label of the key just before the searched key, or `None` if no smaller key has the same first bytes. A tree
-    /// node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first
-    /// bytes are equal.
+    /// The label of the key just before the searched key, or `None` if no smaller key has the same first bytes.
     pub below: Option<Label>,
     pub above: Option<Label>,
 }
@@ -123,8 +114,7 @@ impl Found {
     }
 
     /// Chooses a label for inserting the searched key between its two neighbours. Returns `None` if the label would
-    /// exceed the length limit, or if none is free. A tree node stores an overlong key as its first bytes plus a label:
-    /// a tie-breaking number that sorts keys whose first bytes are equal.
+    /// exceed the length limit, or if none is free.
     pub fn new_label(&self) -> Option<Label> {
         between(self.below.as_deref(), self.above.as_deref())
             .filter(|label| label.len() <= LABEL_WORDS_MAX)
@@ -205,8 +195,7 @@ struct SamePrefix<'a, 'k> {
 
 /// The result of comparing one tree entry with the overlong key being searched for: the entry's label, and how the
 /// entry's full key compares with the searched key. `None` unless the entry's key is overlong too, with the same first
-/// bytes. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys
-/// whose first bytes are equal.
+/// bytes.
 type Probe = Option<(Label, Ordering)>;
 
 impl SamePrefix<'_, '_> {
@@ -235,8 +224,7 @@ impl SamePrefix<'_, '_> {
     }
 }
 
-/// Returns `count` evenly spaced labels between `low` and `high`, for relabelling keys. A tree node stores an overlong
-/// key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// Returns `count` evenly spaced labels between `low` and `high`, for relabelling keys.
 ///
 /// A bound of `None` means no limit on that side. The result is `None` if the labels would be too long to leave room
 /// for later inserts.
@@ -250,11 +238,10 @@ pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option
     Some((1..=count as u128).map(|nth| gap.label(gap.from + nth * step)).collect())
 }
 
-/// A range of unused labels between two existing ones. A tree node stores an overlong key as its first bytes plus a
-/// label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// A range of unused labels between two existing ones.
 ///
-/// Each label in the range consists of the 64-bit words in `shared`, followed by a 128-bit number in
-/// `from..from + width`.
+/// Each label in the range consists of the 64-bit words in `shared`, followed by a 128-bit number in `from..from +
+/// width`.
 struct Gap {
     shared: Label,
     from: u128,
@@ -263,8 +250,7 @@ struct Gap {
 
 impl Gap {
     /// Finds a range between the labels `low` and `high` that has room for `count` new labels, as short as possible and
-    /// with gaps between them. Requires `low < high`. A tree node stores an overlong key as its first bytes plus a
-    /// label: a tie-breaking number that sorts keys whose first bytes are equal.
+    /// with gaps between them. Requires `low < high`.
     fn find(low: &[u64], high: &[u64], count: usize) -> Gap {
         assert!(low < high, "labels are not in order");
         let word = |label: &[u64], at: usize| label.get(at).copied().unwrap_or(0);
@@ -295,15 +281,13 @@ impl Gap {
 }
 
 /// Whether `label` has more binary digits than `other`, ignoring trailing zeros. The label with more digits is usually
-/// the newer one. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts
-/// keys whose first bytes are equal.
+/// the newer one.
 fn is_finer(label: &[u64], other: &[u64]) -> bool {
     let bits = |label: &[u64]| (label.len(), label.last().map(|word| 64 - word.trailing_zeros()));
     bits(label) > bits(other)
 }
 
-/// Chooses a label for a new key whose neighbours have the labels `low` and `high`. A tree node stores an overlong key
-/// as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// Chooses a label for a new key whose neighbours have the labels `low` and `high`.
 ///
 /// A bound is `None` if there is no neighbour on that side. The result is `None` if the new key goes first and no label
 /// below `high` is left.
@@ -327,8 +311,7 @@ fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     }
 }
 
-/// Chooses a label for a new key between two neighbours with the labels `low` and `high`. A tree node stores an
-/// overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// Chooses a label for a new key between two neighbours with the labels `low` and `high`.
 ///
 /// The result is close to the label with more binary digits, which is usually the newer one. On a tie it is close to
 /// `high`, because successive versions of a key are inserted there.
@@ -356,8 +339,7 @@ mod tests {
         label[0] != 0 && label[0] != u64::MAX && label.last() != Some(&0)
     }
 
-    /// Checks that key labels stay ordered and short. A tree node stores an overlong key as its first bytes plus a
-    /// label: a tie-breaking number that sorts keys whose first bytes are equal.
+    /// Checks that key labels stay ordered and short.
     ///
     /// The test inserts in six patterns: at random, at the start, at the end, after the first key, before the last key,
     /// and alternately left and right of the previous insert. Only the alternating pattern may make labels long.
