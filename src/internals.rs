@@ -56,9 +56,10 @@ pub fn pruned_with_range(
     unneeded.map(|it| it.batches().concat()).map_err(|all| format!("{all:?}"))
 }
 
-/// Makes every write that can pause do so after work of this `cost`, and spill at `spill_bytes` of dirty pages.
-pub fn slice_all_writes(node: &mut Node, cost: u64, spill_bytes: u64) {
-    node.slice_all_writes(cost);
+/// Makes every write that can pause do so after work of this `cost` or this many `decoded_parts`, and spill at `spill_bytes`
+/// of dirty pages.
+pub fn slice_all_writes(node: &mut Node, cost: u64, decoded_parts: usize, spill_bytes: u64) {
+    node.slice_all_writes(cost, decoded_parts);
     node.set_spill_bytes(spill_bytes);
 }
 

@@ -18,7 +18,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::membershippb::{
     ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest,
 };
-use crate::proto::{self, decode_txn};
+use crate::proto::{self, TxnDecoder};
 
 pub use super::compat::envelope::*;
 
@@ -323,9 +323,17 @@ pub(super) fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 /// Decodes an entry. Byte strings in the result are slices of `entry`.
-pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
+pub fn unwrap(entry: Bytes) -> Result<DecodedEntry, Undecodable> {
+    unwrap_up_to(entry, usize::MAX).map(|(entry, _)| entry)
+}
+
+/// Like [`unwrap`], but leaves a transaction empty if it has `parts_max` parts or more. It then returns the decoder for that.
+pub(crate) fn unwrap_up_to(
+    mut entry: Bytes,
+    parts_max: usize,
+) -> Result<(DecodedEntry, Option<Box<TxnDecoder>>), Undecodable> {
     let mut header = RequestHeader::default();
-    let mut request = Request::Other;
+    let (mut request, mut unfinished) = (Request::Other, None::<Box<TxnDecoder>>);
     while entry.has_remaining() {
         let (field, wire_type) = decode_key(&mut entry)?;
         if wire_type != WireType::LengthDelimited {
@@ -348,7 +356,13 @@ pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
         match field {
             4 => request = Request::Put(PutRequest::decode(inner)?),
             5 => request = Request::DeleteRange(DeleteRangeRequest::decode(inner)?),
-            6 => request = Request::Txn(decode_txn(inner)?),
+            6 => {
+                unfinished.take().map_or(Ok(()), |it| it.check_rest())?;
+                let mut decoder = TxnDecoder::new(inner);
+                let txn = decoder.step(parts_max)?;
+                unfinished = txn.is_none().then(|| Box::new(decoder));
+                request = Request::Txn(txn.unwrap_or_default());
+            }
             7 => request = Request::Compaction(CompactionRequest::decode(inner)?),
             8 => request = Request::LeaseGrant(LeaseGrantRequest::decode(inner)?),
             9 => request = Request::LeaseRevoke(LeaseRevokeRequest::decode(inner)?),
@@ -369,7 +383,10 @@ pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
         }
     }
     let RequestHeader { id, username: user, auth_revision: revision } = header;
-    Ok(DecodedEntry { id, who: auth::Identity { user, revision }, request })
+    // The last request of an entry counts, but all must be well-formed.
+    let replaced = unfinished.take_if(|_| !matches!(request, Request::Txn(_)));
+    replaced.map_or(Ok(()), |it| it.check_rest())?;
+    Ok((DecodedEntry { id, who: auth::Identity { user, revision }, request }, unfinished))
 }
 
 #[cfg(test)]

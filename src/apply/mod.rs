@@ -21,6 +21,7 @@ pub mod import;
 mod members;
 pub(crate) mod omitted;
 mod outline;
+mod preparation;
 pub mod replay;
 mod slices;
 pub(crate) mod spec;
@@ -189,8 +190,9 @@ pub struct Applier {
     is_outline: bool,
     /// The compares of the next entry, as far as they are evaluated. A snapshot replaces the whole `Applier`.
     path: Path,
-    /// The entry whose compares have begun and not ended.
-    comparing: Option<Box<DecodedEntry>>,
+    /// The next entry, if it is partly decoded or compared.
+    preparation: Option<Box<preparation::Preparation>>,
+    garbage: crate::proto::TxnGarbage,
     /// The next entry, if some of its writes have run.
     long: Option<Box<slices::LongEntry>>,
 }
@@ -279,7 +281,8 @@ impl Applier {
             applied_term,
             is_outline: false,
             path: Path::default(),
-            comparing: None,
+            preparation: None,
+            garbage: Default::default(),
             long: None,
         })
     }
@@ -361,22 +364,14 @@ impl Applier {
             self.apply_empty()?;
             return Ok(Some(Outcome { id: 0, result: Ok(self.reply(Vec::new())) }));
         }
-        // A request that does not decode never becomes an entry, and checksums protect the log.
-        let decode =
-            || envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
-        let has_begun = self.comparing.is_some();
-        let entry = self.comparing.take().map_or_else(decode, |entry| *entry);
-        if !self.compare_slice(&entry, data, slices, has_begun)? {
-            self.comparing = Some(Box::new(entry));
-            return Ok(None);
-        }
-        if self.needs_slices(&entry, data, slices)? {
-            let long = self.begin_slices(entry, data)?;
+        let Some(prepared) = self.prepare(data, slices)? else { return Ok(None) };
+        if self.needs_slices(&prepared, data, slices)? {
+            let long = self.begin_slices(prepared, data)?;
             return self.apply_slice(long, (index, term), slices, observe);
         }
-        let DecodedEntry { id, who, request } = entry;
+        let DecodedEntry { id, ref who, ref request } = prepared.entry;
         self.advance(index, term);
-        if self.is_outline && !outline::is_changed_by(&request) {
+        if self.is_outline && !outline::is_changed_by(request) {
             return Ok(Some(Outcome { id, result: Err(ApplyError::Corrupt) }));
         }
         if matches!(request, Request::Alarm(_))
@@ -387,11 +382,12 @@ impl Applier {
             self.checksum = checksum::Running { base: index, sum: 0 };
         }
         let before = self.counters();
-        let result = self.dispatch(&who, &request, data, now_ms);
+        let result = self.dispatch(who, request, data, now_ms);
         self.add_effect(before, id);
         if result.is_ok() {
-            observe(self, id, &who, &request)?;
+            observe(self, id, who, request)?;
         }
+        self.discard(prepared);
         match result {
             // Corruption is local to this member. As an outcome, it would fail an entry that the others apply.
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
@@ -410,11 +406,12 @@ impl Applier {
             self.long = Some(long);
             return Ok(None);
         };
-        let DecodedEntry { id, who, request } = &long.entry;
+        let DecodedEntry { id, ref who, ref request } = long.prepared.entry;
         self.advance(index, term);
-        self.add_effect(long.before, *id);
-        observe(self, *id, who, request)?;
-        Ok(Some(Outcome { id: *id, result: Ok(reply) }))
+        self.add_effect(long.before, id);
+        observe(self, id, who, request)?;
+        self.discard(long.prepared);
+        Ok(Some(Outcome { id, result: Ok(reply) }))
     }
 
     fn advance(&mut self, index: u64, term: u64) {
@@ -777,12 +774,15 @@ impl Applier {
 
 /// Whether the transaction in `entry` may add a key in one of its branches.
 fn puts(request: &TxnRequest, entry: &[u8]) -> bool {
+    has_put(request, false)
+        || (has_put(request, true) && !Omitted::of_entry(entry).contains(Omitted::NESTED_QUOTA))
+}
+
+fn has_put(request: &TxnRequest, counts_nested: bool) -> bool {
     // As in etcd, both branches count, whichever one the comparisons will choose.
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(request_op::Request::RequestPut(_)) => true,
-        Some(request_op::Request::RequestTxn(nested)) => {
-            !Omitted::of_entry(entry).contains(Omitted::NESTED_QUOTA) && puts(nested, entry)
-        }
+        Some(request_op::Request::RequestTxn(nested)) => counts_nested && has_put(nested, true),
         _ => false,
     })
 }

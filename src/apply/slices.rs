@@ -1,19 +1,22 @@
 //! Applies an expensive entry in slices, so that the event loop can do other work in between.
 //!
-//! The compares of a transaction come first, and change nothing. The writes then run in one store transaction, which is
+//! Its [`preparation`](super::preparation) comes first, and changes nothing. The writes then run in one store transaction, which is
 //! suspended between two slices. Until the last one, all readers see the state before the entry, with its applied index.
 //! The result does not depend on where the slices end.
 
 use super::checksum::Counters;
 use super::envelope::{DecodedEntry, Request};
+use super::preparation::Prepared;
 use super::{Applier, ApplyError, Reply};
 use crate::lease::LeaseId;
-use crate::mvcc::{LongWrite, MvccError, Path, Write};
+use crate::mvcc::{LongWrite, MvccError, Write};
 use crate::store::Corruption;
 
 /// The work that one call may spend on an entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slices {
+    /// The compares and operations of a transaction that are decoded.
+    pub decoded_parts: usize,
     pub compared_keys: u64,
     /// A write of a lower [`Write::weight`] runs at once. Slices cost a commit, and a copy of each page that they change.
     pub weight_min: u64,
@@ -22,13 +25,17 @@ pub(crate) struct Slices {
 }
 
 impl Slices {
-    pub const UNLIMITED: Slices =
-        Slices { compared_keys: u64::MAX, weight_min: u64::MAX, cost: u64::MAX };
+    pub const UNLIMITED: Slices = Slices {
+        decoded_parts: usize::MAX,
+        compared_keys: u64::MAX,
+        weight_min: u64::MAX,
+        cost: u64::MAX,
+    };
 }
 
 /// An entry whose writes have begun.
 pub(super) struct LongEntry {
-    pub entry: DecodedEntry,
+    pub prepared: Prepared,
     /// The counters from before the first slice.
     pub before: Counters,
     write: LongWrite,
@@ -44,42 +51,15 @@ fn write_of(request: &Request) -> Option<Write<'_>> {
 }
 
 impl Applier {
-    /// Continues the compares of a transaction that may take long. Returns false if some are left.
-    #[inline]
-    pub(super) fn compare_slice(
-        &mut self,
-        DecodedEntry { who, request, .. }: &DecodedEntry,
-        data: &[u8],
-        slices: Slices,
-        has_begun: bool,
-    ) -> Result<bool, Corruption> {
-        let Request::Txn(txn) = request else { return Ok(true) };
-        let may_begin = || {
-            Path::may_take_long(txn) && !self.is_outline && self.check(who, request, data).is_ok()
-        };
-        if !has_begun && !may_begin() {
-            return Ok(true);
-        }
-        let reader = self.mvcc.reader(self.store.view());
-        // The steps over short keys are cheap, and one round of them would leave most of the iteration to the reads.
-        let end = self.store.cost().saturating_add(slices.cost / 3 * 2);
-        loop {
-            let is_decided = self.path.decide(&reader, txn, slices.compared_keys);
-            let is_decided = is_decided.map_err(MvccError::into_corruption)?;
-            if is_decided || self.store.cost() >= end {
-                return Ok(is_decided);
-            }
-        }
-    }
-
     /// Whether the entry will succeed, and needs slices. A failing one is refused by the usual path.
     #[inline]
     pub(super) fn needs_slices(
         &mut self,
-        DecodedEntry { who, request, .. }: &DecodedEntry,
+        prepared: &Prepared,
         data: &[u8],
         slices: Slices,
     ) -> Result<bool, Corruption> {
+        let DecodedEntry { who, request, .. } = &prepared.entry;
         let is_possible = slices.weight_min < u64::MAX && !self.is_outline;
         let Some(write) = write_of(request).filter(|_| is_possible) else { return Ok(false) };
         let reader = self.mvcc.reader(self.store.view());
@@ -89,7 +69,8 @@ impl Applier {
             return Ok(false);
         }
         let lease_exists = |id| self.lessor.contains(LeaseId(id));
-        let result = self.check(who, request, data).and_then(|()| match write {
+        let checked = if prepared.is_checked { Ok(()) } else { self.check(who, request, data) };
+        let result = checked.and_then(|()| match write {
             Write::Revoke(id) if !lease_exists(id) => Err(ApplyError::LeaseNotFound),
             Write::Txn(txn) => Ok(self.path.validate(&reader, txn, &lease_exists)?),
             _ => Ok(()),
@@ -103,15 +84,16 @@ impl Applier {
     /// Commits the earlier entries, so that readers have a state without this one.
     pub(super) fn begin_slices(
         &mut self,
-        entry: DecodedEntry,
+        prepared: Prepared,
         data: &[u8],
     ) -> Result<Box<LongEntry>, Corruption> {
         self.commit()?;
         self.store.allow_suspension();
-        self.counts.growing += u64::from(matches!(self.admit(&entry.request, data), Ok(true)));
-        self.counts.txns += u64::from(matches!(entry.request, Request::Txn(_)));
+        let request = &prepared.entry.request;
+        self.counts.growing += u64::from(matches!(self.admit(request, data), Ok(true)));
+        self.counts.txns += u64::from(matches!(request, Request::Txn(_)));
         let write = LongWrite::new(&self.mvcc, std::mem::take(&mut self.path));
-        Ok(Box::new(LongEntry { entry, before: self.counters(), write }))
+        Ok(Box::new(LongEntry { prepared, before: self.counters(), write }))
     }
 
     /// Returns the reply after the last slice.
@@ -120,7 +102,8 @@ impl Applier {
         long: &mut LongEntry,
         slices: Slices,
     ) -> Result<Option<Reply>, Corruption> {
-        let write = write_of(&long.entry.request).expect("only these requests have slices");
+        let write =
+            write_of(&long.prepared.entry.request).expect("only these requests have slices");
         self.store.resume();
         let reply = long.write.run((&mut self.mvcc, &mut self.store), write, slices.cost);
         let reply = reply.map_err(MvccError::into_corruption)?;

@@ -35,6 +35,10 @@ const OP_PUT: u8 = 2;
 const OP_DELETE_RANGE: u8 = 3;
 const OP_TXN: u8 = 4;
 
+/// The cost (`store::cost`) of looking at an operation of a nested transaction, and of running one that reads no page.
+const VISITED_OP_COST: u64 = 20;
+const NESTED_OP_COST: u64 = 100;
+
 /// Whether both branches contain only range requests, so that the transaction need not go through Raft. A nested
 /// transaction always counts as a write.
 pub fn is_read_only(request: &TxnRequest) -> bool {
@@ -163,6 +167,8 @@ pub(crate) struct Path {
     branches: SmallVec<[bool; 8]>,
     /// How far the compares for the next branch are evaluated.
     progress: CompareProgress,
+    /// For each transaction whose nested ones are not all decided: its branch, and the index of the next operation.
+    open: SmallVec<[(bool, u32); 2]>,
 }
 
 struct Steps<'p>(std::slice::Iter<'p, bool>);
@@ -183,7 +189,8 @@ impl Path {
         request: &TxnRequest,
         mut steps: u64,
     ) -> Result<bool, MvccError> {
-        self.decide_from(reader, request, &mut 0, &mut steps)
+        let is_decided = !self.branches.is_empty() && self.open.is_empty();
+        Ok(is_decided || self.decide_from(reader, request, 0, &mut steps)?)
     }
 
     /// Decides the remaining branches, and validates the requests that will run. The store cannot roll back, so every
@@ -202,31 +209,36 @@ impl Path {
         check(reader, request, lease_exists, &mut self.steps())
     }
 
-    /// `position` is the index in `branches` of the branch of `request`.
+    /// Continues the transaction at this `depth` of nesting.
     fn decide_from(
         &mut self,
         reader: &Reader<'_>,
         request: &TxnRequest,
-        position: &mut usize,
+        depth: usize,
         steps: &mut u64,
     ) -> Result<bool, MvccError> {
-        if *position == self.branches.len() {
+        if depth == self.open.len() {
             let Some(succeeded) = reader.hold_from(&request.compare, &mut self.progress, steps)?
             else {
                 return Ok(false);
             };
             self.branches.push(succeeded);
+            self.open.push((succeeded, 0));
             self.progress = CompareProgress::default();
         }
-        let succeeded = self.branches[*position];
-        *position += 1;
-        for op in if succeeded { &request.success } else { &request.failure } {
-            if let Some(Request::RequestTxn(nested)) = &op.request
-                && !self.decide_from(reader, nested, position, steps)?
-            {
+        let (succeeded, first) = self.open[depth];
+        let ops = if succeeded { &request.success } else { &request.failure };
+        for (next, op) in (first..).zip(&ops[first as usize..]) {
+            let Some(Request::RequestTxn(nested)) = &op.request else { continue };
+            if *steps == 0 || !self.decide_from(reader, nested, depth + 1, steps)? {
+                self.open[depth].1 = next;
                 return Ok(false);
             }
+            let visited = 1 + operations(nested).count() as u64;
+            reader.view.charge(visited * VISITED_OP_COST);
+            *steps = steps.saturating_sub(visited);
         }
+        self.open.pop();
         Ok(true)
     }
 
@@ -352,6 +364,9 @@ impl Execution {
                 return Ok(false);
             }
             fields.take().into_iter().flatten().rev().for_each(|field| out.close(field));
+            if depth > 0 {
+                txn.reader().view.charge(NESTED_OP_COST);
+            }
         }
         self.levels.pop();
         Ok(true)

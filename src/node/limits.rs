@@ -23,8 +23,14 @@ pub const APPLY_BYTES_MAX: usize = 256 << 10;
 /// read or write much.
 pub const APPLY_COST_MAX: u64 = 3_000_000;
 /// The work on one entry in a turn. A weight of 256 stands for 64 deleted keys or 256 puts.
-pub(super) const APPLY_SLICES: Slices =
-    Slices { compared_keys: 10_000, weight_min: 256, cost: APPLY_COST_MAX };
+pub(super) const APPLY_SLICES: Slices = Slices {
+    decoded_parts: DECODED_PARTS_MAX,
+    compared_keys: 10_000,
+    weight_min: 256,
+    cost: APPLY_COST_MAX,
+};
+/// A transaction with this many compares and operations is decoded in slices, and its pages are not prefetched.
+pub(super) const DECODED_PARTS_MAX: usize = 15_000;
 
 /// The waiting entries are searched at most this often, for renewals that can pass them.
 pub(super) const EARLY_RENEWALS_MS: u64 = 20;

@@ -14,8 +14,8 @@ mod range;
 mod txn;
 
 pub use range::prefix_end;
-pub(crate) use txn::decode_txn_up_to;
 pub use txn::{Malformed, TXN_DEPTH_MAX, decode_txn};
+pub(crate) use txn::{TxnDecoder, TxnGarbage, decode_txn_up_to};
 
 /// Messages of the KV, Watch, Lease, Cluster, Maintenance and Auth services, and the payload of log entries
 /// ([`InternalRaftRequest`](etcdserverpb::InternalRaftRequest)).

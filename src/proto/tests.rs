@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::{TXN_DEPTH_MAX, decode_txn, etcdserverpb as pb, mvccpb};
+use super::{TXN_DEPTH_MAX, TxnDecoder, TxnGarbage, decode_txn, etcdserverpb as pb, mvccpb};
 
 const WIRE: &str = include_str!("wire.txt");
 
@@ -364,8 +364,25 @@ fn txn_decoder_agrees_with_prost() {
         let ours = decode_txn(bytes.clone().into()).ok();
         assert_eq!(ours, pb::TxnRequest::decode(&bytes[..]).ok(), "{bytes:x?}");
         decoded[usize::from(ours.is_some())] += 1;
+
+        let mut decoder = TxnDecoder::new(bytes.clone().into());
+        let in_steps = std::iter::repeat_with(|| decoder.step(1)).find_map(Result::transpose);
+        assert_eq!(in_steps.and_then(Result::ok), ours, "{bytes:x?}");
+        let checked = TxnDecoder::new(bytes.clone().into()).check_rest();
+        assert_eq!(checked.is_ok(), ours.is_some(), "{bytes:x?}");
     }
     assert!(decoded.into_iter().all(|count| count > 1_000), "{decoded:?}");
+}
+
+#[test]
+fn txn_is_freed_in_steps() {
+    let mut garbage = TxnGarbage::default();
+    garbage.add(decode_txn(nested(101)).unwrap());
+    let is_freed = |_: &usize| {
+        garbage.free(10);
+        garbage.is_empty()
+    };
+    assert_eq!((1..100).find(is_freed), Some(10));
 }
 
 fn varint(n: usize) -> Vec<u8> {

@@ -1,5 +1,7 @@
 //! A custom decoder for `TxnRequest`, the only recursive message. prost's recursion limit allows just fifty nested
 //! transactions, but etcd accepts as many as `--max-txn-ops` (128 by default).
+//!
+//! One request can have 390,000 compares and operations, its *parts*. So it can be decoded, and freed, in steps.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -11,7 +13,7 @@ use super::etcdserverpb::{
 };
 
 /// Maximum nesting depth of transactions, including the outermost. It exceeds the depth that etcd accepts by default
-/// (128, from `--max-txn-ops`), yet decoding this deep uses only a small part of a thread's stack.
+/// (128, from `--max-txn-ops`), yet code that recurses this deep uses only a small part of a thread's stack.
 pub const TXN_DEPTH_MAX: usize = 160;
 
 /// The bytes are not a valid `TxnRequest`, or are nested too deeply.
@@ -35,61 +37,143 @@ pub(crate) fn decode_txn_up_to(
     message: Bytes,
     parts_max: usize,
 ) -> Result<Option<(TxnRequest, usize)>, Malformed> {
-    let (mut txn, mut parts_left) = (TxnRequest::default(), parts_max);
-    match merge_txn(&mut txn, message, TXN_DEPTH_MAX, &mut parts_left) {
-        _ if parts_left == 0 => Ok(None),
-        result => result.map(|()| Some((txn, parts_max - parts_left))),
+    let mut decoder = TxnDecoder::new(message);
+    Ok(decoder.step(parts_max)?.map(|txn| (txn, decoder.parts)))
+}
+
+pub(crate) struct TxnDecoder {
+    /// The innermost transaction that has begun, and its remaining bytes.
+    txn: TxnRequest,
+    rest: Bytes,
+    outer: Vec<Outer>,
+    parts: usize,
+    keeps_parts: bool,
+}
+
+/// A transaction, while a nested one is decoded.
+struct Outer {
+    txn: TxnRequest,
+    rest: Bytes,
+    /// The branch and the remaining bytes of the operation that has the nested one.
+    is_success: bool,
+    op_rest: Bytes,
+}
+
+impl TxnDecoder {
+    pub fn new(message: Bytes) -> TxnDecoder {
+        let (txn, outer) = Default::default();
+        TxnDecoder { txn, rest: message, outer, parts: 0, keeps_parts: true }
+    }
+
+    /// The number of parts so far.
+    pub fn parts(&self) -> usize {
+        self.parts
+    }
+
+    /// Decodes up to this many further `parts`. Returns the transaction if fewer were left.
+    pub fn step(&mut self, parts: usize) -> Result<Option<TxnRequest>, Malformed> {
+        let end = self.parts.saturating_add(parts);
+        while self.parts < end {
+            if self.rest.has_remaining() {
+                let Some((field, part)) = take_field(&mut self.rest, 3)? else { continue };
+                self.parts += 1;
+                match field {
+                    1 if self.keeps_parts => self.txn.compare.push(Compare::decode(part)?),
+                    1 => drop(Compare::decode(part)?),
+                    _ => self.decode_op(field == 2, None, part)?,
+                }
+                continue;
+            }
+            let ended = std::mem::take(&mut self.txn);
+            let Some(outer) = self.outer.pop() else { return Ok(Some(ended)) };
+            (self.txn, self.rest) = (outer.txn, outer.rest);
+            self.decode_op(outer.is_success, Some(Request::RequestTxn(ended)), outer.op_rest)?;
+        }
+        Ok(None)
+    }
+
+    /// Fails if the rest is malformed. This keeps no parts, so it is several times as fast as decoding them.
+    pub fn check_rest(mut self) -> Result<(), Malformed> {
+        self.keeps_parts = false;
+        self.step(usize::MAX).map(drop)
+    }
+
+    /// Continues a `RequestOp`, up to its end or to a nested transaction. If the input sets its oneof more than once,
+    /// protobuf's rules apply: a second value of the same variant is merged into the first, and a value of another variant
+    /// replaces the first.
+    #[inline]
+    fn decode_op(
+        &mut self,
+        is_success: bool,
+        mut request: Option<Request>,
+        mut rest: Bytes,
+    ) -> Result<(), Malformed> {
+        while rest.has_remaining() {
+            let Some((field, inner)) = take_field(&mut rest, 4)? else { continue };
+            match (field, &mut request) {
+                (1, Some(Request::RequestRange(range))) => range.merge(inner)?,
+                (2, Some(Request::RequestPut(put))) => put.merge(inner)?,
+                (3, Some(Request::RequestDeleteRange(delete))) => delete.merge(inner)?,
+                (1, _) => request = Some(Request::RequestRange(RangeRequest::decode(inner)?)),
+                (2, _) => request = Some(Request::RequestPut(PutRequest::decode(inner)?)),
+                (3, _) => {
+                    request = Some(Request::RequestDeleteRange(DeleteRangeRequest::decode(inner)?));
+                }
+                // The bound protects the stack in all later code that recurses over the transaction.
+                _ if self.outer.len() + 1 == TXN_DEPTH_MAX => return Err(Malformed),
+                _ => {
+                    let nested = match request {
+                        Some(Request::RequestTxn(txn)) => txn,
+                        _ => TxnRequest::default(),
+                    };
+                    let txn = std::mem::replace(&mut self.txn, nested);
+                    let (op_rest, rest) = (rest, std::mem::replace(&mut self.rest, inner));
+                    self.outer.push(Outer { txn, rest, is_success, op_rest });
+                    return Ok(());
+                }
+            }
+        }
+        if self.keeps_parts {
+            let branch = if is_success { &mut self.txn.success } else { &mut self.txn.failure };
+            branch.push(RequestOp { request });
+        }
+        Ok(())
     }
 }
 
-fn merge_txn(
-    txn: &mut TxnRequest,
-    mut rest: Bytes,
-    depth: usize,
-    parts_left: &mut usize,
-) -> Result<(), Malformed> {
-    // The bound protects the stack here and in all later code that recurses over the transaction.
-    let depth = depth.checked_sub(1).ok_or(Malformed)?;
-    while rest.has_remaining() {
-        let Some((field, part)) = take_field(&mut rest, 3)? else { continue };
-        *parts_left = parts_left.checked_sub(1).ok_or(Malformed)?;
-        match field {
-            1 => txn.compare.push(Compare::decode(part)?),
-            2 => txn.success.push(decode_op(part, depth, parts_left)?),
-            _ => txn.failure.push(decode_op(part, depth, parts_left)?),
-        }
-    }
-    Ok(())
-}
+/// Transactions that are no longer needed.
+#[derive(Default)]
+pub(crate) struct TxnGarbage(Vec<TxnRequest>);
 
-/// Decodes a `RequestOp`. If the input sets its oneof more than once, protobuf's rules apply: a second value of the
-/// same variant is merged into the first, and a value of another variant replaces the first.
-fn decode_op(
-    mut rest: Bytes,
-    depth: usize,
-    parts_left: &mut usize,
-) -> Result<RequestOp, Malformed> {
-    let mut request = None;
-    while rest.has_remaining() {
-        let Some((field, inner)) = take_field(&mut rest, 4)? else { continue };
-        match (field, &mut request) {
-            (1, Some(Request::RequestRange(range))) => range.merge(inner)?,
-            (2, Some(Request::RequestPut(put))) => put.merge(inner)?,
-            (3, Some(Request::RequestDeleteRange(delete))) => delete.merge(inner)?,
-            (4, Some(Request::RequestTxn(txn))) => merge_txn(txn, inner, depth, parts_left)?,
-            (1, _) => request = Some(Request::RequestRange(RangeRequest::decode(inner)?)),
-            (2, _) => request = Some(Request::RequestPut(PutRequest::decode(inner)?)),
-            (3, _) => {
-                request = Some(Request::RequestDeleteRange(DeleteRangeRequest::decode(inner)?));
-            }
-            _ => {
-                let mut txn = TxnRequest::default();
-                merge_txn(&mut txn, inner, depth, parts_left)?;
-                request = Some(Request::RequestTxn(txn));
+impl TxnGarbage {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn add(&mut self, txn: TxnRequest) {
+        self.0.push(txn);
+    }
+
+    pub fn add_unfinished(&mut self, decoder: TxnDecoder) {
+        self.0.extend(decoder.outer.into_iter().map(|it| it.txn).chain([decoder.txn]));
+    }
+
+    /// Frees about this many `parts`.
+    #[inline]
+    pub fn free(&mut self, mut parts: usize) {
+        let parts_of = |it: &TxnRequest| it.compare.len() + it.success.len() + it.failure.len();
+        while parts > 0
+            && let Some(txn) = self.0.pop()
+        {
+            parts = parts.saturating_sub(parts_of(&txn));
+            for op in txn.success.into_iter().chain(txn.failure) {
+                match op.request {
+                    Some(Request::RequestTxn(nested)) if parts_of(&nested) > 0 => self.add(nested),
+                    _ => {}
+                }
             }
         }
     }
-    Ok(RequestOp { request })
 }
 
 /// Consumes the next protobuf field of `rest`, and returns the field's number and bytes. `known` is the highest field

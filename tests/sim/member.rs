@@ -378,7 +378,12 @@ impl Member {
             node.checkpoint_leases_every(interval_ms);
         }
         if let Some((cost, spill_bytes)) = self.params.slices {
-            ringd::internals::slice_all_writes(&mut node, cost, spill_bytes);
+            ringd::internals::slice_all_writes(
+                &mut node,
+                cost,
+                self.params.decoded_parts,
+                spill_bytes,
+            );
             // Slices build up a backlog, so these runs also have followers that are full.
             ringd::internals::limit_backlog(&mut node, 16 << 10, 128 << 10);
         }

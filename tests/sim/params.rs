@@ -182,6 +182,8 @@ pub struct Params {
     pub reads_log: bool,
     /// If set, all deletions and transactions run in slices of this cost, and spill at this many bytes of dirty pages.
     pub slices: Option<(u64, u64)>,
+    /// The compares and operations that one such slice decodes.
+    pub decoded_parts: usize,
     /// Whether a turn takes as long as its cost says, and small writes may wait before they are proposed.
     pub is_overloaded: bool,
 }
@@ -275,6 +277,7 @@ impl Params {
             writes_ahead: releases.one_in(2),
             reads_log: !seed.is_multiple_of(4),
             slices: None,
+            decoded_parts: if seed.is_multiple_of(2) { usize::MAX } else { 4 },
             is_overloaded: false,
         };
         // A disk that writes one record at a time cannot keep up with many clients. In a long run, they would also

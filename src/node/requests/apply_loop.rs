@@ -15,6 +15,7 @@ impl Node {
         now_ms: u64,
         output: &mut Output,
     ) -> Result<bool, Corruption> {
+        self.applier.free_garbage();
         let (mut applied, mut bytes) = (0, 0);
         let mut cost_max = self.applier.store.cost() + APPLY_COST_MAX;
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
@@ -148,10 +149,10 @@ impl Node {
         self.requests.stopwatch.start()
     }
 
-    /// Makes every write that can pause do so after work of this `cost`.
+    /// Makes every write that can pause do so after work of this `cost`, or after this many `decoded_parts`.
     #[cfg(feature = "internals")]
-    pub(crate) fn slice_all_writes(&mut self, cost: u64) {
-        self.set_slices(Slices { compared_keys: 3, weight_min: 0, cost });
+    pub(crate) fn slice_all_writes(&mut self, cost: u64, decoded_parts: usize) {
+        self.set_slices(Slices { decoded_parts, compared_keys: 3, weight_min: 0, cost });
     }
 
     /// Whether log replay at startup has to pause, because it dirties store pages faster than the disk writes them.

@@ -19,6 +19,7 @@ use crate::mvcc::ResidencyProbe;
 use crate::node::Node;
 use crate::node::limits::{
     COLD_FOUND_MS, COLD_LOADS_MAX, COLD_MS, COLD_PARTS_MAX, COLD_SAMPLE_MS, COLD_TIMEOUT_MS,
+    DECODED_PARTS_MAX,
 };
 use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Missing;
@@ -196,7 +197,7 @@ impl Node {
 
     fn probe_entry(&mut self, index: LogIndex, data: &Bytes, since_ms: u64) {
         let load = self.load_for(since_ms, |probe| {
-            match envelope::unwrap(data.clone()).map(|it| it.request) {
+            match envelope::unwrap_up_to(data.clone(), DECODED_PARTS_MAX).map(|it| it.0.request) {
                 Ok(Request::Put(put)) => probe.put(&put),
                 Ok(Request::DeleteRange(delete)) => probe.delete_range(&delete),
                 Ok(Request::Txn(txn)) => probe.txn(&txn),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::Resource;
 use super::fair_queue::User;
-use super::job::{Class, Job};
+use super::job::{Class, Job, Work};
 use crate::cpu_cache::prefetch;
 use crate::h2::StreamId;
 use crate::rpc::limits;
@@ -34,6 +34,10 @@ impl Flow {
 
     pub fn first(&self) -> Option<&Job> {
         self.jobs.first_key_value().map(|(_, job)| &**job)
+    }
+
+    pub fn work_of(&mut self, stream: StreamId) -> Option<&mut Work> {
+        self.jobs.get_mut(&stream).map(|job| &mut job.work)
     }
 }
 

@@ -60,7 +60,7 @@ impl Class {
     ) -> Option<Class> {
         Some(match (method, decoded.map(|it| (&it.request, it.is_cheap))) {
             (_, Some((Ok(ValidRequest::Write(_)), true))) => Class::Write,
-            (_, Some((Ok(ValidRequest::Write(_) | ValidRequest::LongTxn), _))) => {
+            (_, Some((Ok(ValidRequest::Write(_) | ValidRequest::LongTxn { .. }), _))) => {
                 Class::CostlyWrite
             }
             (_, Some((Ok(_), _))) | (Method::HealthCheck, _) => return None,
@@ -153,6 +153,14 @@ impl Job {
     /// The size of its message, if the job has one.
     pub fn message_bytes(&self) -> usize {
         if let Work::Call(message, _) = &self.work { message.len() } else { 0 }
+    }
+
+    /// The message of a long transaction that is not validated yet.
+    pub fn unvalidated_txn(&self) -> Option<&Bytes> {
+        match &self.work {
+            Work::Call(message, Some(decoded)) if decoded.needs_validation() => Some(message),
+            _ => None,
+        }
     }
 
     /// Copies the request, because a slice would keep the whole receive buffer alive.

@@ -68,7 +68,10 @@ struct Cost {
 
 impl Estimator<'_> {
     /// Also returns the deciding ranges.
-    fn of(applier: &Applier, write: &Write) -> (Cost, KeyRanges) {
+    fn of(
+        applier: &Applier,
+        estimate: impl FnOnce(&mut Estimator<'_>) -> Cost,
+    ) -> (Cost, KeyRanges) {
         let reader = applier.mvcc.reader(applier.store.view());
         let before = applier.store.cost();
         let (cost_max, deciding) = (before + LOOKUPS_COST_MAX, Vec::new());
@@ -80,11 +83,7 @@ impl Estimator<'_> {
             cost_max,
             deciding,
         };
-        let cost = match write {
-            Write::Keys(request) => estimator.request(request),
-            Write::Revoke(lease) => Cost { now: estimator.revocation(*lease), worst: 0 },
-        };
-        (cost, estimator.deciding)
+        (estimate(&mut estimator), estimator.deciding)
     }
 
     /// No tree counts the keys of a lease, so one with many fills the write window.
@@ -192,17 +191,38 @@ impl Core {
             _ => txn_of(message).map(Request::RequestTxn).map(Write::Keys),
         };
         let Ok(write) = write else { return 0 };
-        let probe = |applier: &Applier| _ = Estimator::of(applier, &write);
-        if self.node.waits_for_pages(&mut PageWait::default(), probe) {
-            return (limits::UNKNOWN_WRITE_COST * u64::from(parts)).min(APPLIED_COST_MAX);
+        let estimate = |estimator: &mut Estimator<'_>| match &write {
+            Write::Keys(request) => estimator.request(request),
+            Write::Revoke(lease) => Cost { now: estimator.revocation(*lease), worst: 0 },
+        };
+        if let Some(cost) = self.cost_if_cold(parts, estimate) {
+            return cost;
         }
         let before = self.node.applier.store.cost();
-        let (Cost { now, worst }, deciding) = Estimator::of(&self.node.applier, &write);
+        let (Cost { now, worst }, deciding) = Estimator::of(&self.node.applier, estimate);
         let intervals = deciding.iter().map(|[key, end]| Interval::new(key, end));
         let cost = match worst >= now + SEARCH_COST_MIN && self.node.may_change(intervals) {
             true => worst,
             false => now.max((worst / WORST_CASE_SHARE).min(worst_max)),
         };
         (cost + self.node.applier.store.cost() - before).min(COST_MAX)
+    }
+
+    /// The highest cost of `txn` for any result of its compares. It may wait long before it is proposed.
+    pub(super) fn worst_cost(&mut self, txn: &TxnRequest, parts: u16) -> u64 {
+        let estimate = |estimator: &mut Estimator<'_>| estimator.txn(txn);
+        let worst = |core: &Core| Estimator::of(&core.node.applier, estimate).0.worst;
+        self.cost_if_cold(parts, estimate).unwrap_or_else(|| worst(self)).min(COST_MAX)
+    }
+
+    /// An assumed cost, if the `estimate` would have to wait for the disk.
+    fn cost_if_cold(
+        &mut self,
+        parts: u16,
+        estimate: impl FnOnce(&mut Estimator<'_>) -> Cost,
+    ) -> Option<u64> {
+        let probe = |applier: &Applier| _ = Estimator::of(applier, estimate);
+        let is_cold = self.node.waits_for_pages(&mut PageWait::default(), probe);
+        is_cold.then(|| (limits::UNKNOWN_WRITE_COST * u64::from(parts)).min(APPLIED_COST_MAX))
     }
 }

@@ -15,6 +15,7 @@ pub mod fair_queue;
 pub mod flows;
 pub mod job;
 mod least_cost;
+mod long_txn;
 mod orphans;
 pub mod status;
 mod streams;
@@ -25,9 +26,10 @@ use bytes::Bytes;
 
 use super::method::{Kind, Method};
 use super::reads::Read;
-use super::services::kv::decode::DecodedRequest;
+use super::services::kv::decode::{DecodedRequest, ValidRequest};
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
 use super::{Core, error, limits};
+use crate::apply::envelope;
 use fair_queue::{FairQueue, Tier, User};
 pub use job::Class;
 use job::{Job, JobMemory, Work};
@@ -83,6 +85,7 @@ pub(crate) struct Scheduler {
     large_bytes: Option<usize>,
     /// Until this time, transactions of many operations wait if large responses take much memory.
     next_long_txn_ms: u64,
+    long_txns: long_txn::LongTxns,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
     /// The cost that proposing writes has had beyond their estimates since the last turn.
@@ -279,6 +282,11 @@ impl Core {
             Class::Other => self.node.is_overrun(),
             Class::LargeWrite => {
                 let first = connection.flows.get(class).first();
+                if self.scheduler.long_txns.is_busy()
+                    && first.and_then(Job::unvalidated_txn).is_some()
+                {
+                    return Some(Resource::Cpu);
+                }
                 // One response of such a transaction can take tens of megabytes, too much for each connection to have one.
                 let is_long =
                     |it: &Job| matches!(&it.work, Work::Call(_, Some(it)) if it.is_long_txn());
@@ -318,11 +326,13 @@ impl Core {
         let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
         // Proposing a cheap write only copies it.
         let lap = (!is_cheap).then(|| self.node.start_lap());
-        if let Some(decoded) = decoded.as_mut().filter(|it| it.is_long_txn()) {
-            *decoded = DecodedRequest::of_long_txn(message.clone(), self.options.max_txn_ops);
+        if let Some(decoded) = &mut decoded
+            && let Ok(ValidRequest::LongTxn { cost }) = decoded.request
+        {
+            decoded.request = Ok(ValidRequest::Write(envelope::Kind::Txn));
             self.scheduler.next_long_txn_ms = self.now_ms + limits::LONG_TXN_INTERVAL_MS;
-            let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
-            caller.cost = caller.cost.max(least);
+            caller.cost =
+                caller.cost.max(cost.expect("a long transaction starts once it is validated"));
         }
         let parts = match &decoded {
             Some(decoded) if decoded.request.is_ok() => decoded.unbounded_parts,
@@ -397,6 +407,9 @@ impl Core {
 
     /// Proposes waiting writes, as far as the log has room. This precedes the node's turn, which sends them.
     pub(crate) fn run_waiting_writes(&mut self, connections: &mut Connections) {
+        if self.scheduler.long_txns.is_busy() {
+            self.step_long_txn(connections);
+        }
         if self.scheduler.is_idle() {
             return;
         }
@@ -510,6 +523,13 @@ impl Core {
                 self.scheduler.large_bytes = Some(message.len());
                 return (cost, Some(Resource::Log));
             }
+            if class == Class::LargeWrite
+                && let Some(job) = connection.flows.get(class).first()
+                && let Some(message) = job.unvalidated_txn()
+            {
+                cost += self.scheduler.long_txns.begin(job.caller, message);
+                return (cost, Some(Resource::Cpu));
+            }
             let Some(job) = connection.flows.pop(class) else { break };
             let (caller, work) = self.scheduler.memory.unbox(job);
             cost += self.run_job(connections, class, caller, work);
@@ -579,7 +599,7 @@ impl Core {
     /// The time at which waiting calls need the next turn, unless input comes first.
     pub(crate) fn scheduler_deadline_ms(&self, now_ms: u64) -> u64 {
         let scheduler = &self.scheduler;
-        if scheduler.has_reads() || self.has_tasks() {
+        if scheduler.has_reads() || self.has_tasks() || scheduler.long_txns.is_busy() {
             now_ms
         } else if !scheduler.writes.is_empty() {
             now_ms + u64::from(!self.has_room(Class::Write))

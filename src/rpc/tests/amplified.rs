@@ -85,13 +85,12 @@ fn large_list_is_not_refused_because_other_clients_have_many_large_responses() {
 fn transactions_of_many_operations_are_decoded_and_proposed_one_at_a_time() {
     let mut flood = Flood::new(2);
     (0..4).for_each(|_| flood.call(0, TXN, &nested_reads()));
-    assert!(flood.fixture.server.core.proposals.is_empty());
-    flood.turn();
+    flood.expect_turns_until(|it| !it.fixture.server.core.proposals.is_empty());
     assert_eq!(flood.fixture.server.core.proposals.len(), 1);
     let Flood { mut fixture, mut peers, .. } = Flood::new(1);
     (0..4).for_each(|_| _ = peers[0].call(&mut fixture, TXN, &nested_reads()));
-    for _ in 0..3 {
-        fixture.now_ms += 10;
+    for _ in 0..50 {
+        fixture.now_ms += 1;
         fixture.turn();
     }
     assert_eq!(fixture.server.core.proposals.len(), 1, "also while the log is written");
@@ -101,7 +100,7 @@ fn transactions_of_many_operations_are_decoded_and_proposed_one_at_a_time() {
     let streams = [(); 4].map(|()| peers[0].call(&mut fixture, TXN, &invalid));
     peers[0].take(&mut fixture);
     assert_eq!(peers[0].status(streams[0]).0, None);
-    fixture.settle();
+    (0..3).for_each(|_| fixture.settle());
     peers[0].take(&mut fixture);
     assert_eq!(peers[0].status(streams[3]).1, "etcdserver: too many operations in txn request");
 }

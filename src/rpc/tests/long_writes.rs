@@ -27,7 +27,7 @@ fn backlog(flood: &Flood) -> usize {
 fn entry_keeps_its_part_of_the_window_after_the_deadline_of_its_call() {
     let mut flood = Flood::new(1);
     flood.fill(2_000, 0);
-    let slices = Slices { compared_keys: 1_000, weight_min: 1, cost: 1 };
+    let slices = Slices { decoded_parts: 1_000, compared_keys: 1_000, weight_min: 1, cost: 1 };
     flood.fixture.server.node_mut().set_slices(slices);
     let mut most = 0;
     for _ in 0..30 {

@@ -21,6 +21,7 @@ mod lagging_renewals;
 mod large;
 mod leaders;
 mod lock_election;
+mod long_txns;
 mod long_writes;
 mod passing_reads;
 mod permissions;

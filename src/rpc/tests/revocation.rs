@@ -334,7 +334,8 @@ fn renew_behind(entries: Vec<Entry>) -> (bool, Result<i64, String>) {
     propose(&mut world, puts("root", 0, (0..200).map(|at| format!("k{at}"))));
     propose(&mut world, puts("u", 7, ["w".to_owned()]));
     world.settle();
-    let slices = crate::apply::Slices { compared_keys: 1, weight_min: 1, cost: 1 };
+    let slices =
+        crate::apply::Slices { decoded_parts: 1_000, compared_keys: 1, weight_min: 1, cost: 1 };
     world.fixture.server.node_mut().set_slices(slices);
     // Proposed directly, because the scheduler would hold writes back.
     let (key, range_end) = ("k".into(), "l".into());

@@ -125,7 +125,7 @@ impl Trio {
 
     /// Makes a member take 4 s for the entry of [`Trio::propose_long`].
     pub fn slow_down(&mut self, at: usize) {
-        let slices = Slices { compared_keys: 1, weight_min: 1, cost: 1 };
+        let slices = Slices { decoded_parts: 1_000, compared_keys: 1, weight_min: 1, cost: 1 };
         self.members[at].server.node_mut().set_slices(slices);
     }
 

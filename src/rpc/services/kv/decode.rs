@@ -13,9 +13,6 @@ use crate::rpc::limits;
 use crate::rpc::method::Method;
 use crate::rpc::scheduler::job;
 
-/// The shortest valid compare or operation is an empty nested transaction.
-const VALID_PART_BYTES_MIN: usize = 4;
-
 pub struct DecodedRequest {
     /// Estimated bytes that the request adds to the store, for the storage quota check. It is set even for an invalid
     /// request, because etcd checks the quota first.
@@ -35,8 +32,11 @@ pub enum ValidRequest {
     Write(Kind),
     Range(RangeRequest),
     ReadOnly(TxnRequest),
-    /// A transaction with too many parts to be decoded on arrival. See [`DecodedRequest::of_long_txn`].
-    LongTxn,
+    /// A transaction with too many parts to be decoded on arrival. `scheduler::long_txn` validates it, and then sets its
+    /// estimated cost.
+    LongTxn {
+        cost: Option<u32>,
+    },
 }
 
 impl DecodedRequest {
@@ -59,33 +59,22 @@ impl DecodedRequest {
             _ => {
                 // Only a nested one may be long. It is an entry even if it only reads.
                 let flat_max = txn_ops_max.saturating_mul(3).saturating_add(1);
-                let limit =
-                    (limits::TXN_PARTS_ON_ARRIVAL_MAX.max(flat_max), Ok(ValidRequest::LongTxn));
-                return DecodedRequest::of_txn(message, txn_ops_max, limit);
+                let parts_max = limits::TXN_PARTS_ON_ARRIVAL_MAX.max(flat_max);
+                return DecodedRequest::of_txn(message, txn_ops_max, parts_max);
             }
         };
         let unbounded_parts = u16::from(method != Method::Range && !is_cheap);
         DecodedRequest { cost, is_cheap, parts: 0, unbounded_parts, request }
     }
 
-    /// Decodes and validates a [`ValidRequest::LongTxn`], when the scheduler has chosen it.
-    pub fn of_long_txn(message: Bytes, txn_ops_max: usize) -> DecodedRequest {
-        let parts_max = limits::TXN_PARTS_ON_ARRIVAL_MAX + message.len() / VALID_PART_BYTES_MIN;
-        DecodedRequest::of_txn(message, txn_ops_max, (parts_max, Err(error::TOO_MANY_OPS)))
-    }
-
-    /// The request is `at_limit` if the transaction has `parts_max` parts or more.
-    fn of_txn(
-        message: Bytes,
-        txn_ops_max: usize,
-        (parts_max, at_limit): (usize, Result<ValidRequest, RpcError>),
-    ) -> DecodedRequest {
+    /// The transaction is long if it has `parts_max` parts or more.
+    fn of_txn(message: Bytes, txn_ops_max: usize, parts_max: usize) -> DecodedRequest {
         let parts_max = parts_max.min(u32::MAX as usize);
         let (mut cost, mut is_cheap, mut parts) = (0, false, parts_max.min(message.len()));
         let mut unbounded_parts = 0;
         let request = match decode_txn_up_to(message, parts_max) {
             Err(_) => Err(error::MALFORMED_MESSAGE),
-            Ok(None) => at_limit,
+            Ok(None) => Ok(ValidRequest::LongTxn { cost: None }),
             Ok(Some((txn, count))) => {
                 (cost, is_cheap, parts) = (cost::txn(&txn), job::is_cheap(&txn), count);
                 if !is_cheap {
@@ -107,7 +96,11 @@ impl DecodedRequest {
     }
 
     pub fn is_long_txn(&self) -> bool {
-        matches!(self.request, Ok(ValidRequest::LongTxn))
+        matches!(self.request, Ok(ValidRequest::LongTxn { .. }))
+    }
+
+    pub(crate) fn needs_validation(&self) -> bool {
+        matches!(self.request, Ok(ValidRequest::LongTxn { cost: None }))
     }
 }
 

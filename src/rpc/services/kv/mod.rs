@@ -75,7 +75,7 @@ impl Core {
                 UnaryResult::Txn(request)
             }
             ValidRequest::ReadOnly(request) => self.read_later(Read::Txn(caller, request)),
-            ValidRequest::LongTxn => unreachable!("the scheduler decodes it when it starts"),
+            ValidRequest::LongTxn { .. } => unreachable!("the scheduler starts it as a write"),
         }
     }
 

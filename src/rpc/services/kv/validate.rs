@@ -57,14 +57,21 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), RpcError> {
 }
 
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
-    txn_ops(request, ops_max as i64)?;
-    // As in etcd, both branches are checked, although only one will run.
-    if has_overlap(request) {
-        return Err(error::DUPLICATE_KEY);
-    }
-    // The value or the lease that such a put should keep is gone by then.
-    puts_after_open_delete(request, None, |put| put.ignore_value || put.ignore_lease).map(drop)
+    TXN_CHECKS.iter().try_for_each(|check| check(request, ops_max))
 }
+
+type TxnCheck = fn(&TxnRequest, usize) -> Result<(), RpcError>;
+
+/// Each is one pass over the transaction.
+pub(crate) const TXN_CHECKS: [TxnCheck; 3] = [
+    |request, ops_max| txn_ops(request, ops_max as i64),
+    // As in etcd, both branches are checked, although only one will run.
+    |request, _| if has_overlap(request) { Err(error::DUPLICATE_KEY) } else { Ok(()) },
+    // The value or the lease that such a put should keep is gone by then.
+    |request, _| {
+        puts_after_open_delete(request, None, |put| put.ignore_value || put.ignore_lease).map(drop)
+    },
+];
 
 /// Rejects a transaction that etcd members would mishandle: one that deletes an open-ended range (`range_end` is `\0`),
 /// and then puts a key in that range. etcd accepts it, and then loses the key or panics.

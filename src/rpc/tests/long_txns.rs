@@ -1,0 +1,113 @@
+//! A transaction of many operations is validated and applied over many event-loop iterations.
+
+use prost::Message;
+
+use super::fixture::frame;
+use super::flood::{Flood, RANGE, TXN, get, op, put};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
+
+fn txn(requests: Vec<Request>) -> TxnRequest {
+    TxnRequest { success: requests.into_iter().map(op).collect(), ..Default::default() }
+}
+
+/// Has 160,000 empty transactions, and then `last`.
+fn long(last: Vec<Request>) -> TxnRequest {
+    let nest = |inner: TxnRequest| txn(vec![Request::RequestTxn(inner); 20]);
+    let mut long = nest(nest(nest(nest(TxnRequest::default()))));
+    long.success.push(op(Request::RequestTxn(txn(last))));
+    long
+}
+
+fn put_of(key: &str) -> Request {
+    Request::RequestPut(put(key, Vec::new()))
+}
+
+/// Calls `txn`, with a window for its large response.
+fn call(flood: &mut Flood, connection: usize, txn: &TxnRequest) {
+    flood.call(connection, TXN, txn);
+    let (_, stream) = *flood.open.last().unwrap();
+    flood.peers[connection].grant(&mut flood.fixture, stream, 1 << 24);
+}
+
+fn key_count(flood: &Flood) -> u64 {
+    flood.fixture.server.node().applier.key_count().unwrap()
+}
+
+#[test]
+fn validation_and_decoding_take_many_iterations_and_let_reads_pass() {
+    let mut flood = Flood::new(2);
+    call(&mut flood, 0, &long(vec![put_of("b")]));
+    let validation = flood.expect_turns_until(|it| !it.fixture.server.core.proposals.is_empty());
+    let decoding =
+        flood.expect_turns_until(|it| it.fixture.server.node().applier.store.is_suspended());
+    assert!(flood.time(1, RANGE, &get("b")) <= 3);
+    let running = flood.finish();
+    assert!(validation > 15 && decoding > 12 && running > 2, "{validation} {decoding} {running}");
+    assert_eq!(key_count(&flood), 1);
+}
+
+#[test]
+fn nested_compares_choose_their_branches_across_slices() {
+    let mut flood = Flood::new(1);
+    flood.fill(1, 1);
+    let guarded = |number: usize| {
+        // The compare holds for a missing key.
+        let key = if number.is_multiple_of(3) { "key/0" } else { "none" }.into();
+        let [success, failure] = ["s", "f"].map(|it| vec![op(put_of(&format!("{it}{number}")))]);
+        let compare = vec![Compare { key, ..Default::default() }];
+        Request::RequestTxn(TxnRequest { compare, success, failure })
+    };
+    let nest = |width: usize, of: &dyn Fn(usize) -> Request| txn((0..width).map(of).collect());
+    let inner = |at: usize| Request::RequestTxn(nest(30, &|it| guarded(30 * at + it)));
+    let middle = |at: usize| Request::RequestTxn(nest(30, &|it| inner(30 * at + it)));
+    call(&mut flood, 0, &nest(10, &middle));
+    flood.finish();
+    let applier = &flood.fixture.server.node().applier;
+    let reader = applier.mvcc.reader(applier.store.view());
+    for number in 0..9_000_usize {
+        let key = format!("{}{number}", if number.is_multiple_of(3) { "f" } else { "s" });
+        assert_eq!(reader.count(crate::mvcc::Interval::new(key.as_bytes(), b""), 0).unwrap(), 1);
+    }
+    assert_eq!(key_count(&flood), 9_001);
+}
+
+#[test]
+fn error_in_the_last_operation_is_reported_and_changes_nothing() {
+    let leased = Request::RequestPut(PutRequest { lease: 7, ..put("b", Vec::new()) });
+    for (last, error) in [
+        (vec![put_of("")], "etcdserver: key is not provided"),
+        (vec![put_of("b"), put_of("b")], "etcdserver: duplicate key given in txn request"),
+        (vec![put_of("c"), leased], "etcdserver: requested lease not found"),
+    ] {
+        let mut flood = Flood::new(1);
+        let stream = flood.peers[0].call(&mut flood.fixture, TXN, &long(last));
+        flood.expect_turns_until(|it| it.peers[0].status(stream).0.is_some());
+        assert_eq!((flood.peers[0].status(stream).1, key_count(&flood)), (error, 0));
+    }
+}
+
+#[test]
+fn cancelled_transaction_is_not_proposed_and_holds_up_no_other() {
+    for iterations in [2, 17] {
+        let mut flood = Flood::new(2);
+        let stream = flood.peers[0].call(&mut flood.fixture, TXN, &long(vec![put_of("a")]));
+        (0..iterations).for_each(|_| flood.turn());
+        flood.peers[0].send(&mut flood.fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
+        call(&mut flood, 1, &long(vec![put_of("b"), put_of("c")]));
+        flood.finish();
+        assert_eq!(key_count(&flood), 2);
+    }
+}
+
+#[test]
+fn entry_with_a_malformed_end_is_undecodable_also_if_only_its_beginning_is_kept() {
+    use crate::apply::envelope::{Kind, unwrap_up_to, wrap};
+    let valid = txn(vec![put_of("a"), put_of("b")]).encode_to_vec();
+    let entry = wrap(1, Kind::Txn, &[&valid[..], b"\x12\x05"].concat());
+    let (_, rest) = unwrap_up_to(entry.clone().into(), 1).unwrap();
+    assert!(rest.unwrap().check_rest().is_err());
+    for later in [wrap(1, Kind::Txn, &valid), wrap(1, Kind::Put, b"")] {
+        assert!(unwrap_up_to([&entry[..], &later].concat().into(), 1).is_err());
+    }
+}
