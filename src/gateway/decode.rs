@@ -179,7 +179,8 @@ fn number(token: &Token<'_>) -> Option<i128> {
 
 /// Decodes standard or URL-safe base64, with or without padding.
 fn base64(text: &str) -> Option<Vec<u8>> {
-    let alphabet = if text.contains(['-', '_']) { alphabet::URL_SAFE } else { alphabet::STANDARD };
+    let has_either = |a: u8, b: u8| memchr::memchr2(a, b, text.as_bytes()).is_some();
+    let alphabet = if has_either(b'-', b'_') { alphabet::URL_SAFE } else { alphabet::STANDARD };
     let padding = match text.len() % 4 {
         0 => DecodePaddingMode::RequireCanonical,
         _ => DecodePaddingMode::RequireNone,
@@ -187,7 +188,8 @@ fn base64(text: &str) -> Option<Vec<u8>> {
     let config = GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(padding);
-    GeneralPurpose::new(&alphabet, config).decode(text.replace(['\r', '\n'], "")).ok()
+    let joined = has_either(b'\r', b'\n').then(|| text.replace(['\r', '\n'], ""));
+    GeneralPurpose::new(&alphabet, config).decode(joined.as_deref().unwrap_or(text)).ok()
 }
 
 fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {

@@ -91,6 +91,10 @@ impl Values {
     /// scanner does not recover from a syntax error.
     pub fn next_value(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(&byte) = self.input.get(self.scanned) {
+            if self.state == State::InString && is_plain(byte) {
+                self.scanned += plain_len(&self.input[self.scanned..]);
+                continue;
+            }
             match self.step(byte)? {
                 Step::Continue => self.scanned += 1,
                 Step::Ends => {
@@ -273,6 +277,19 @@ impl Values {
         };
         Err(invalid(c, context))
     }
+}
+
+/// Whether a string continues with `byte`, without an escape.
+fn is_plain(byte: u8) -> bool {
+    (byte >= 0x20) & (byte != b'"') & (byte != b'\\')
+}
+
+/// The number of such bytes at the start of `text`.
+pub fn plain_len(text: &[u8]) -> usize {
+    // A test without branches is compiled to vector instructions.
+    let is_all_plain = |block: &&[u8; 32]| block.iter().fold(true, |all, it| all & is_plain(*it));
+    let len = 32 * text.as_chunks().0.iter().take_while(is_all_plain).count();
+    len + text[len..].iter().take_while(|it| is_plain(**it)).count()
 }
 
 pub fn is_space(c: u8) -> bool {

@@ -25,6 +25,21 @@ fn request(path: &str, json: &str) -> Result<Vec<u8>, String> {
 }
 
 #[test]
+fn escapes_and_control_characters_are_found_anywhere_in_a_long_string() {
+    for at in 0..100 {
+        let with = |middle: &str| {
+            let name = format!("{}{middle}{}", "a".repeat(at), "b".repeat(99 - at));
+            request("/v3/auth/role/add", &format!(r#"{{"name":"{name}"}}"#))
+        };
+        let message = with(r#"\""#).unwrap();
+        assert_eq!((message.len(), message[2 + at]), (102, b'"'));
+        assert_eq!(with("\n").unwrap_err(), r"invalid character '\n' in string literal");
+    }
+    let wrapped = request("/v3/kv/put", r#"{"key":"Zm9v\r\nYmFy\r\n"}"#);
+    assert_eq!(wrapped.unwrap(), b"\x0a\x06foobar");
+}
+
+#[test]
 fn json_requests_accept_every_notation_that_protojson_allows() {
     let expected = PutRequest {
         key: "foo".into(),

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::scan::is_space;
+use super::scan::{is_space, plain_len};
 
 /// A JSON token, with its byte offset and source text.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ impl<'a> Tokens<'a> {
                     has_escapes = true;
                     end += 2;
                 }
-                _ => end += 1,
+                _ => end += plain_len(&rest[end..]).max(1),
             }
         }
         let inner = rest.get(1..end).unwrap_or_default();
