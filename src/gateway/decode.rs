@@ -1,4 +1,6 @@
 //! Converts JSON to protobuf like Go's `protojson` with `DiscardUnknown`, with the same error texts.
+//!
+//! A request is converted while it arrives, because one of a million fields would take a whole event-loop iteration.
 
 use base64::Engine;
 use base64::alphabet;
@@ -6,106 +8,140 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::token::{Kind as TokenKind, Token, Tokens, integer, number_len};
-use crate::proto::schema::{ENUMS, Field, Kind, MESSAGES};
+use crate::proto::schema::{ENUMS, Field, Kind, MESSAGES, Message};
 
 /// Maximum nesting depth of messages; the same limit that prost applies to protobuf input.
 const DEPTH_MAX: usize = 100;
 
-/// Converts a well-formed JSON value to an encoded protobuf message. `of` is the index of the message type in the
-/// schema table `MESSAGES`.
-pub fn message(of: usize, json: &[u8]) -> Result<Vec<u8>, String> {
-    let mut out = Vec::with_capacity(json.len());
-    let mut decoder = Decoder { tokens: Tokens::new(json), depth: 0 };
-    decoder.message(of, &mut out)?;
-    Ok(out)
+/// Converts one JSON value to an encoded protobuf message.
+#[derive(Debug)]
+pub struct Converter {
+    /// The index of the message type in `MESSAGES`.
+    of: usize,
+    /// The number of bytes that are converted.
+    at: usize,
+    /// The messages that have begun and not ended, from the outermost one.
+    open: Vec<Open>,
+    /// The depth within the value of an unknown field.
+    skipped: usize,
+    result: Option<Result<Vec<u8>, String>>,
 }
 
-struct Decoder<'a> {
-    tokens: Tokens<'a>,
-    depth: usize,
+#[derive(Debug)]
+struct Open {
+    message: &'static Message,
+    /// Its field number in the enclosing message.
+    number: u32,
+    seen: Vec<u32>,
+    groups: Vec<&'static str>,
+    /// The repeated field whose list has begun.
+    list: Option<&'static Field>,
+    out: Vec<u8>,
 }
 
-impl Decoder<'_> {
-    fn message(&mut self, of: usize, out: &mut Vec<u8>) -> Result<(), String> {
-        // This function recurses, and the scanner alone would allow a depth of 10,000.
-        if self.depth >= DEPTH_MAX {
+impl Converter {
+    pub fn new(of: usize) -> Converter {
+        Converter { of, at: 0, open: Vec::new(), skipped: 0, result: None }
+    }
+
+    /// The size of the output so far.
+    pub fn bytes(&self) -> usize {
+        self.open.iter().map(|it| it.out.len()).sum()
+    }
+
+    /// Continues with a longer `beginning` of the value (`Values::beginning`). An error is kept until the end, because a
+    /// later syntax error takes precedence.
+    pub fn advance(&mut self, beginning: &[u8]) {
+        let mut tokens = Tokens::new(beginning);
+        tokens.at = self.at;
+        while self.result.is_none() {
+            self.result = match tokens.next() {
+                Ok(Token { kind: TokenKind::End, .. }) => break,
+                token => token.and_then(|it| self.step(&it, &mut tokens)).transpose(),
+            };
+        }
+        self.at = tokens.at;
+    }
+
+    /// `json` is the whole value, which must be well-formed.
+    pub fn finish(mut self, json: &[u8]) -> Result<Vec<u8>, String> {
+        self.advance(json);
+        self.result.unwrap_or_else(|| Err("unexpected EOF".to_owned()))
+    }
+
+    /// Handles `token` and, after a field's name, the first one of its value. Returns the message at its end.
+    fn step(
+        &mut self,
+        token: &Token<'_>,
+        tokens: &mut Tokens<'_>,
+    ) -> Result<Option<Vec<u8>>, String> {
+        match (&token.kind, self.open.last_mut()) {
+            _ if self.skipped > 0 => self.skip(token),
+            (_, None) => self.begin(self.of, 0, token, tokens)?,
+            (TokenKind::ArrayClose, Some(open)) => open.list = None,
+            (_, Some(&mut Open { list: Some(field), .. })) => self.value(field, token, tokens)?,
+            (TokenKind::ObjectClose, Some(open)) => {
+                let (number, out) = (open.number, std::mem::take(&mut open.out));
+                self.open.pop();
+                let Some(outer) = self.open.last_mut() else { return Ok(Some(out)) };
+                put_bytes(number, &out, &mut outer.out);
+            }
+            (TokenKind::String(name), Some(open)) => {
+                let mut fields = open.message.fields.iter();
+                match fields.find(|field| field.json_name == name || field.name == name) {
+                    None => self.skip(&tokens.next()?),
+                    Some(field) => {
+                        if let Some(value) = open.add(field, token, tokens)? {
+                            self.value(field, &value, tokens)?;
+                        }
+                    }
+                }
+            }
+            _ => return Err(tokens.unexpected(token)),
+        }
+        Ok(None)
+    }
+
+    fn skip(&mut self, token: &Token<'_>) {
+        match token.kind {
+            TokenKind::ObjectOpen | TokenKind::ArrayOpen => self.skipped += 1,
+            TokenKind::ObjectClose | TokenKind::ArrayClose => {
+                self.skipped = self.skipped.saturating_sub(1);
+            }
+            _ => {}
+        }
+    }
+
+    fn begin(
+        &mut self,
+        of: usize,
+        number: u32,
+        token: &Token<'_>,
+        tokens: &Tokens<'_>,
+    ) -> Result<(), String> {
+        if self.open.len() >= DEPTH_MAX {
             return Err("proto: exceeded max recursion depth".to_owned());
         }
-        self.depth += 1;
-        let open = self.tokens.next()?;
-        if open.kind != TokenKind::ObjectOpen {
-            return Err(self.tokens.unexpected(&open));
+        if token.kind != TokenKind::ObjectOpen {
+            return Err(tokens.unexpected(token));
         }
         let message = MESSAGES.get(of).ok_or("proto: no such message")?;
-        let mut seen: Vec<u32> = Vec::new();
-        let mut groups: Vec<&str> = Vec::new();
-        loop {
-            let token = self.tokens.next()?;
-            let name = match &token.kind {
-                TokenKind::ObjectClose => break,
-                TokenKind::String(name) => name,
-                _ => return Err(self.tokens.unexpected(&token)),
-            };
-            let mut fields = message.fields.iter();
-            let Some(field) = fields.find(|field| field.json_name == name || field.name == name)
-            else {
-                self.tokens.skip()?;
-                continue;
-            };
-            // Compare numbers, not names: each field has two spellings.
-            if seen.contains(&field.number) {
-                let what = format!("duplicate field {}", token.raw());
-                return Err(self.tokens.error(token.at, &what));
-            }
-            seen.push(field.number);
-            // `null` means that the field is absent, so it does not occupy its oneof either.
-            if self.tokens.peek()?.kind == TokenKind::Null {
-                self.tokens.next()?;
-                continue;
-            }
-            if field.repeated {
-                self.list(field, out)?;
-                continue;
-            }
-            if let Some(group) = field.oneof {
-                if groups.contains(&group) {
-                    let name = message.name;
-                    let what = format!(
-                        "error parsing {}, oneof {name}.{group} is already set",
-                        token.raw()
-                    );
-                    return Err(self.tokens.error(token.at, &what));
-                }
-                groups.push(group);
-            }
-            self.value(field, out)?;
-        }
-        self.depth -= 1;
+        let (seen, groups, list, out) = Default::default();
+        self.open.push(Open { message, number, seen, groups, list, out });
         Ok(())
     }
 
-    fn list(&mut self, field: &Field, out: &mut Vec<u8>) -> Result<(), String> {
-        let open = self.tokens.next()?;
-        if open.kind != TokenKind::ArrayOpen {
-            return Err(self.tokens.unexpected(&open));
-        }
-        while self.tokens.peek()?.kind != TokenKind::ArrayClose {
-            self.value(field, out)?;
-        }
-        self.tokens.next()?;
-        Ok(())
-    }
-
-    fn value(&mut self, field: &Field, out: &mut Vec<u8>) -> Result<(), String> {
+    fn value(
+        &mut self,
+        field: &Field,
+        token: &Token<'_>,
+        tokens: &Tokens<'_>,
+    ) -> Result<(), String> {
         if let Kind::Message(of) = field.kind {
-            // A nested message is preceded by its length, which is known only after encoding it.
-            let mut inner = Vec::new();
-            self.message(of, &mut inner)?;
-            put_bytes(field.number, &inner, out);
-            return Ok(());
+            return self.begin(of, field.number, token, tokens);
         }
-        let token = self.tokens.next()?;
-        match scalar(field.kind, &token) {
+        let Some(Open { out, .. }) = self.open.last_mut() else { return Ok(()) };
+        match scalar(field.kind, token) {
             Some(Scalar::Varint(value)) => {
                 // proto3 omits zero values, except in repeated fields and oneofs.
                 if value != 0 || field.repeated || field.oneof.is_some() {
@@ -126,10 +162,43 @@ impl Decoder<'_> {
                     field.json_name,
                     token.raw()
                 );
-                return Err(self.tokens.error(token.at, &what));
+                return Err(tokens.error(token.at, &what));
             }
         }
         Ok(())
+    }
+}
+
+impl Open {
+    /// Begins the `field` of this `name`. Returns the first token of its value, unless that is `null` or a list.
+    fn add<'a>(
+        &mut self,
+        field: &'static Field,
+        name: &Token<'_>,
+        tokens: &mut Tokens<'a>,
+    ) -> Result<Option<Token<'a>>, String> {
+        // Compare numbers, not names: each field has two spellings.
+        if self.seen.contains(&field.number) {
+            return Err(tokens.error(name.at, &format!("duplicate field {}", name.raw())));
+        }
+        self.seen.push(field.number);
+        let value = tokens.next()?;
+        match (&value.kind, field.oneof) {
+            // `null` means that the field is absent, so it does not occupy its oneof either.
+            (TokenKind::Null, _) => return Ok(None),
+            (TokenKind::ArrayOpen, _) if field.repeated => {
+                self.list = Some(field);
+                return Ok(None);
+            }
+            _ if field.repeated => return Err(tokens.unexpected(&value)),
+            (_, Some(group)) if self.groups.contains(&group) => {
+                let (raw, message) = (name.raw(), self.message.name);
+                let what = format!("error parsing {raw}, oneof {message}.{group} is already set");
+                return Err(tokens.error(name.at, &what));
+            }
+            (_, group) => self.groups.extend(group),
+        }
+        Ok(Some(value))
     }
 }
 

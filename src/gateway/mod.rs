@@ -15,6 +15,7 @@ mod token;
 use crate::proto::schema::{MESSAGES, Method};
 
 pub use compat::*;
+use decode::Converter;
 pub use encode::{Escape, Malformed, string};
 pub(crate) use parts::Parts;
 pub use paths::{Route, route};
@@ -25,6 +26,7 @@ use scan::Values;
 pub struct Requests {
     method: &'static Method,
     values: Values,
+    converter: Converter,
     /// Whether the single request message of the call has already been decoded, so that the rest of the HTTP body is
     /// ignored. Always false for a method that takes a stream of requests.
     is_done: bool,
@@ -33,7 +35,8 @@ pub struct Requests {
 
 impl Requests {
     pub fn new(method: &'static Method) -> Requests {
-        Requests { method, values: Values::default(), is_done: false, ended: false }
+        let converter = Converter::new(method.request);
+        Requests { method, values: Values::default(), converter, is_done: false, ended: false }
     }
 
     pub fn push(&mut self, body: &[u8]) {
@@ -52,6 +55,11 @@ impl Requests {
         self.values.len()
     }
 
+    /// The size of the part of that message that is converted already.
+    pub(crate) fn converted_bytes(&self) -> usize {
+        self.converter.bytes()
+    }
+
     /// Returns the next request, encoded as protobuf. An empty body counts as one empty message, unless the method
     /// takes a stream of requests.
     pub fn next_message(&mut self) -> Result<Option<Vec<u8>>, String> {
@@ -60,6 +68,7 @@ impl Requests {
         }
         let takes_one = !self.method.client_streams;
         let Some(value) = self.values.next_value()? else {
+            self.converter.advance(self.values.beginning());
             let is_empty = takes_one && self.ended;
             self.is_done |= is_empty;
             return Ok(is_empty.then(Vec::new));
@@ -69,7 +78,8 @@ impl Requests {
             // Free whatever follows the message, so that it no longer counts in `buffered_bytes`.
             self.values = Values::default();
         }
-        decode::message(self.method.request, &value).map(Some)
+        let converter = std::mem::replace(&mut self.converter, Converter::new(self.method.request));
+        converter.finish(&value).map(Some)
     }
 }
 

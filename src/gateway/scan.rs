@@ -55,6 +55,8 @@ enum Step {
 pub struct Values {
     input: BytesMut,
     scanned: usize,
+    /// The end of the last bracket, brace or comma that was scanned.
+    delimited: usize,
     state: State,
     within: Vec<Within>,
     ended: bool,
@@ -65,6 +67,7 @@ impl Default for Values {
         Values {
             input: BytesMut::new(),
             scanned: 0,
+            delimited: 0,
             state: State::BeginValue,
             within: Vec::new(),
             ended: false,
@@ -96,7 +99,12 @@ impl Values {
                 continue;
             }
             match self.step(byte)? {
-                Step::Continue => self.scanned += 1,
+                Step::Continue => {
+                    self.scanned += 1;
+                    if matches!(byte, b'{' | b'}' | b'[' | b']' | b',') {
+                        self.delimited = self.scanned;
+                    }
+                }
                 Step::Ends => {
                     self.scanned += 1;
                     return Ok(Some(self.take()));
@@ -120,10 +128,15 @@ impl Values {
         }
     }
 
+    /// The beginning of the next value, as far as it is well-formed. It ends neither within a token nor after a field's name.
+    pub fn beginning(&self) -> &[u8] {
+        &self.input[..self.delimited]
+    }
+
     fn take(&mut self) -> Bytes {
         self.state = State::BeginValue;
         let value = self.input.split_to(self.scanned).freeze();
-        self.scanned = 0;
+        (self.scanned, self.delimited) = (0, 0);
         value
     }
 

@@ -17,11 +17,33 @@ fn method(path: &str) -> &'static Method {
     }
 }
 
+/// Also checks that the result is the same if the request arrives byte by byte.
 fn request(path: &str, json: &str) -> Result<Vec<u8>, String> {
-    let mut requests = Requests::new(method(path));
-    requests.push(json.as_bytes());
-    requests.end();
-    requests.next_message().map(|message| message.expect("a message"))
+    let [whole, bytewise] = [usize::MAX, 1].map(|len| {
+        let mut requests = Requests::new(method(path));
+        for chunk in json.as_bytes().chunks(len) {
+            requests.push(chunk);
+            if let Some(message) = requests.next_message()? {
+                return Ok(message);
+            }
+        }
+        requests.end();
+        requests.next_message().map(|message| message.expect("a message"))
+    });
+    assert_eq!(whole, bytewise, "{json}");
+    whole
+}
+
+#[test]
+fn request_is_converted_while_it_arrives() {
+    let mut requests = Requests::new(method("/v3/kv/txn"));
+    requests.push(br#"{"success":["#);
+    for count in 1..=3 {
+        requests.push(br#"{"request_put":{"key":"Zm9v"}},"#);
+        assert_eq!((requests.next_message(), requests.converted_bytes()), (Ok(None), 9 * count));
+    }
+    let broken = request("/v3/kv/put", r#"{"key":7,"value":x}"#).unwrap_err();
+    assert!(broken.starts_with("invalid character 'x'"), "a syntax error comes first: {broken}");
 }
 
 #[test]
@@ -199,7 +221,7 @@ fn every_message_type_round_trips_through_json() {
             let bytes = sample(index, seed, 0);
             let mut json = String::new();
             encode::message(index, &bytes, Escape::Plain, &mut json).unwrap();
-            let back = decode::message(index, json.as_bytes());
+            let back = Converter::new(index).finish(json.as_bytes());
             let back = back.unwrap_or_else(|error| panic!("{}: {error}: {json}", described.name));
             let mut again = String::new();
             encode::message(index, &back, Escape::Plain, &mut again).unwrap();

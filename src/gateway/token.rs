@@ -36,7 +36,8 @@ impl Token<'_> {
 /// supplies the value, has already validated the syntax.
 pub struct Tokens<'a> {
     text: &'a [u8],
-    at: usize,
+    /// The end of the last token.
+    pub at: usize,
 }
 
 impl<'a> Tokens<'a> {
@@ -66,10 +67,6 @@ impl<'a> Tokens<'a> {
         format!("(line {line}:{column})")
     }
 
-    pub fn peek(&self) -> Result<Token<'a>, String> {
-        Tokens { text: self.text, at: self.at }.next()
-    }
-
     pub fn next(&mut self) -> Result<Token<'a>, String> {
         while self.text.get(self.at).is_some_and(|c| is_space(*c) || matches!(c, b',' | b':')) {
             self.at += 1;
@@ -91,22 +88,6 @@ impl<'a> Tokens<'a> {
         let raw = rest.get(..len).unwrap_or(rest);
         self.at += raw.len();
         Ok(Token { at, raw, kind })
-    }
-
-    /// Skips the next value, including everything nested in it.
-    pub fn skip(&mut self) -> Result<(), String> {
-        let mut depth = 0_usize;
-        loop {
-            match self.next()?.kind {
-                Kind::ObjectOpen | Kind::ArrayOpen => depth += 1,
-                Kind::ObjectClose | Kind::ArrayClose => depth = depth.saturating_sub(1),
-                Kind::End => return Ok(()),
-                _ => {}
-            }
-            if depth == 0 {
-                return Ok(());
-            }
-        }
     }
 
     /// Parses the string at the start of `rest`. Returns its length in the source and its unescaped content.

@@ -344,7 +344,7 @@ impl GatewayCall {
     /// Counts the request bytes that this call buffers. Returns both the previous count and the new one, so that the
     /// connection can adjust its total by the difference.
     pub fn count_kept(&mut self) -> Counted {
-        let message_bytes = self.message.as_ref().map_or(0, Vec::len);
+        let message_bytes = self.message.as_ref().map_or(self.requests.converted_bytes(), Vec::len);
         let now = self.header_bytes + self.requests.buffered_bytes() + message_bytes;
         Counted { before: std::mem::replace(&mut self.counted, now), now }
     }
