@@ -6,7 +6,7 @@
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KEY, KeyBuf, REV};
-use super::reader::{Reader, extra_keys};
+use super::reader::{KEY_BYTES_PER_STEP, Reader, extra_keys};
 use super::record::Record;
 use super::revision::Revision;
 
@@ -108,16 +108,22 @@ impl Reader<'_> {
         let mut cursor = self.view.cursor(REV);
         let mut found = cursor.seek(&at.next().to_bytes())?;
         let mut undone = 0;
+        // A key is read only as far as it equals a bound, unless its pages must be verified.
+        let compared_max = match interval.end {
+            End::Before(end) => interval.start.len().max(end.len()),
+            End::Single | End::Open => interval.start.len(),
+        };
         while found {
             undone += 1;
             if undone > undo_max {
                 return Ok(None);
             }
             let malformed = || MvccError::damaged("a record of a change is malformed");
+            let before = self.view.cost();
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
             let key = record.key().unwrap_or_default();
-            self.view.charge(key.len() as u64);
-            undone += extra_keys(key);
+            self.view.charge(key.len().min(compared_max) as u64);
+            undone += extra_keys(key).min((self.view.cost() - before) / KEY_BYTES_PER_STEP);
             // An update of an existing key does not change the count.
             if (record.tombstone || record.create)
                 && interval.contains(record.key().ok_or_else(malformed)?)

@@ -59,7 +59,9 @@ fn reads_pause_among_keys_that_do_not_exist_at_their_revision() {
 
             let mut out = Vec::new();
             in_steps(&reader, scan_cost, || {
-                assert_eq!(reader.range_up_to(&request, 1 << 20, &mut out).unwrap(), None);
+                // This count can undo the few later changes, and needs no scan.
+                let at_once = (count_only && key_bytes > 0).then_some(whole);
+                assert_eq!(reader.range_up_to(&request, 1 << 20, &mut out).unwrap(), at_once);
                 true
             });
             let mut large = LargeResponse::of_range(&request, &reader).unwrap();

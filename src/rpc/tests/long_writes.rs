@@ -115,12 +115,16 @@ fn compares_of_long_keys_take_several_iterations() {
 #[test]
 fn ranges_over_many_long_keys_are_not_read_at_once() {
     let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
-    let counting = RangeRequest { count_only: true, revision: 2, ..all.clone() };
+    let cheap = RangeRequest { count_only: true, revision: 2, ..all.clone() };
+    let range_end = format!("key0{}", "k".repeat(200_000)).into();
+    let counting = RangeRequest { range_end, ..cheap.clone() };
     let filtering = RangeRequest { min_mod_revision: 1 << 40, ..all };
     for (keys, ranges, is_at_once) in [(10, 1, true), (10, 20, false), (30, 1, false)] {
         let flood = with_long_keys(keys);
         let applier = &flood.fixture.server.node().applier;
-        for range in [&counting, &filtering] {
+        for (range, is_at_once) in
+            [(&counting, is_at_once), (&filtering, is_at_once), (&cheap, true)]
+        {
             let success = vec![op(Request::RequestRange(range.clone())); ranges];
             let txn = TxnRequest { success, ..Default::default() };
             let reply = applier.mvcc.reader(applier.store.view()).read_txn_up_to(&txn, 1 << 20);
