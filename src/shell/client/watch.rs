@@ -154,14 +154,14 @@ impl Watcher {
         let targets = match (response.watch_id, response.created) {
             // Confirmations arrive in request order. A rejected watch has no id to match by.
             (_, true) => only(self.watches.iter().position(|watch| watch.is_unconfirmed)),
-            // A requested progress notification applies to all watches.
+            // A requested progress notification applies to all watches that the server knew by then.
             (-1, false) => 0..self.watches.len(),
             (id, false) => only(self.watches.iter().position(|watch| watch.id == Some(id))),
         };
         for at in targets {
-            let Some(watch) = self.watches.get_mut(at).filter(|watch| !watch.has_ended) else {
-                continue;
-            };
+            let is_target =
+                |it: &&mut Watch| !it.has_ended && (response.created || it.id.is_some());
+            let Some(watch) = self.watches.get_mut(at).filter(is_target) else { continue };
             if response.created {
                 (watch.is_unconfirmed, watch.id) = (false, Some(response.watch_id));
             }
@@ -240,5 +240,33 @@ impl Watcher {
             let request = pb::WatchRequest { request_union: Some(request) };
             link.connection.send(*stream, &request.encode_to_vec(), false);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A watcher that has sent two watches from revision 2.
+    fn with_watches(settings: Settings) -> Watcher {
+        let mut watcher = Watcher::new(settings);
+        for _ in 0..2 {
+            let at =
+                watcher.add(pb::WatchCreateRequest { start_revision: 2, ..Default::default() });
+            watcher.watches[at].is_unconfirmed = true;
+        }
+        watcher
+    }
+
+    #[test]
+    fn progress_does_not_advance_a_watch_that_the_server_has_not_confirmed() {
+        let (mut watcher, mut updates) = (with_watches(Settings::new(Vec::new())), Vec::new());
+        let header = Some(pb::ResponseHeader { revision: 9, ..Default::default() });
+        for (watch_id, created) in [(1, true), (-1, false)] {
+            let response = pb::WatchResponse { header, watch_id, created, ..Default::default() };
+            watcher.take(response, &mut updates);
+        }
+        let starts = Vec::from_iter(watcher.watches.iter().map(|it| it.create.start_revision));
+        assert_eq!((starts, updates.len()), (vec![10, 2], 1));
     }
 }
