@@ -15,6 +15,7 @@ use super::error::Error;
 use super::link::Link;
 use super::{Client, Settings, dial};
 use crate::client::{Event, Method, Outcome, Want};
+use crate::grpc::Code;
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
@@ -129,6 +130,10 @@ impl Watcher {
                 Ok(response) => self.take(response, &mut updates),
                 Err(error) => self.disconnect(&error.to_string()),
             }
+            // Later responses could advance a watch beyond events that it has not got.
+            if self.open.is_none() {
+                return Ok(updates);
+            }
         }
         match end {
             None => {}
@@ -163,11 +168,14 @@ impl Watcher {
                 |it: &&mut Watch| !it.has_ended && (response.created || it.id.is_some());
             let Some(watch) = self.watches.get_mut(at).filter(is_target) else { continue };
             if response.created {
-                (watch.is_unconfirmed, watch.id) = (false, Some(response.watch_id));
+                watch.is_unconfirmed = false;
+                watch.id = (!response.canceled).then_some(response.watch_id);
             }
             if response.canceled {
-                if response.cancel_reason.ends_with("no leader") {
-                    // Another member may have a leader.
+                let error = Error::status(Code::Unknown, &*response.cancel_reason);
+                let may_log_in = response.created && self.client.has_password();
+                // Another member may have a leader, and each connection begins with a login.
+                if error.has_message("no leader") || (may_log_in && error.wants_new_token()) {
                     return self.disconnect(&response.cancel_reason);
                 }
                 watch.has_ended = true;
@@ -246,6 +254,7 @@ impl Watcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shell::client::Login;
 
     /// A watcher that has sent two watches from revision 2.
     fn with_watches(settings: Settings) -> Watcher {
@@ -268,5 +277,26 @@ mod tests {
         }
         let starts = Vec::from_iter(watcher.watches.iter().map(|it| it.create.start_revision));
         assert_eq!((starts, updates.len()), (vec![10, 2], 1));
+    }
+
+    #[test]
+    fn watch_with_an_outdated_token_is_created_again_if_a_login_is_possible() {
+        let password = || Login::Password { name: "u".to_owned(), password: "p".to_owned() };
+        for (login, reason, has_ended) in [
+            (password(), "revision of auth store is old", false),
+            (password(), "permission denied", true),
+            (Login::Anonymous, "revision of auth store is old", true),
+        ] {
+            let mut watcher = with_watches(Settings { login, ..Settings::new(Vec::new()) });
+            let (created, canceled, cancel_reason) = (true, true, format!("etcdserver: {reason}"));
+            let refusal =
+                pb::WatchResponse { created, canceled, cancel_reason, ..Default::default() };
+            watcher.take(refusal, &mut Vec::new());
+            assert_eq!(watcher.watches[0].has_ended, has_ended, "{reason}");
+            let header = Some(pb::ResponseHeader { revision: 9, ..Default::default() });
+            let progress = pb::WatchResponse { header, watch_id: -1, ..Default::default() };
+            watcher.take(progress, &mut Vec::new());
+            assert_eq!(watcher.watches[0].create.start_revision, 2, "{reason}");
+        }
     }
 }
