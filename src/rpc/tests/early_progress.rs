@@ -83,6 +83,19 @@ fn read_of_a_prefix_notifies_only_streams_that_have_recently_asked() {
 }
 
 #[test]
+fn early_progress_names_each_watcher_of_the_stream() {
+    let mut world = World::new();
+    let stream = world.watch(true);
+    watch_requests(false).for_each(|it| world.peer.message(&mut world.fixture, stream, &it, false));
+    world.put("/b/1");
+    world.take(stream);
+    world.read("/a", 1);
+    world.peer.take(&mut world.fixture);
+    let responses = world.peer.answers[&stream].messages::<pb::WatchResponse>();
+    assert_eq!(Vec::from_iter(responses.iter().map(|it| it.watch_id)), [0, 1]);
+}
+
+#[test]
 fn early_progress_can_be_turned_off() {
     let mut world = World::new();
     world.fixture.server.disable_early_progress();

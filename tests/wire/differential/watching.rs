@@ -24,6 +24,8 @@ pub struct WatchStream {
     pub watchers: BTreeMap<i64, Watcher>,
     /// Control responses received so far: created, canceled and progress.
     pub responses: Vec<pb::WatchResponse>,
+    /// From then on, ringd may send early progress to each watcher.
+    has_requested_progress: bool,
 }
 
 pub struct Watcher {
@@ -35,6 +37,8 @@ pub struct Watcher {
     pub received: usize,
     pub last_revision: i64,
     last_was_fragment: bool,
+    /// The revision of its last progress notification. No event up to that one may follow.
+    notified: i64,
     /// Number of events that this watcher must receive, out of the first `counted` events of the history.
     pub expected: usize,
     counted: usize,
@@ -43,7 +47,8 @@ pub struct Watcher {
 impl WatchStream {
     pub async fn open(client: &Client) -> WatchStream {
         let stream = client.open("/etcdserverpb.Watch/Watch").await;
-        WatchStream { stream, watchers: BTreeMap::new(), responses: Vec::new() }
+        let (watchers, responses) = (BTreeMap::new(), Vec::new());
+        WatchStream { stream, watchers, responses, has_requested_progress: false }
     }
 
     pub fn create(&mut self, request: &pb::WatchCreateRequest) {
@@ -57,6 +62,7 @@ impl WatchStream {
     }
 
     pub fn progress(&mut self) {
+        self.has_requested_progress = true;
         self.ask(pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
@@ -79,6 +85,7 @@ impl WatchStream {
                 // The first event must have a greater revision than this.
                 last_revision: from - 1,
                 last_was_fragment: false,
+                notified: 0,
                 expected: 0,
                 counted: 0,
             },
@@ -215,6 +222,7 @@ impl WatchStream {
             let continues = index > 0 || watcher.last_was_fragment;
             if revision < watcher.last_revision
                 || (!continues && revision == watcher.last_revision)
+                || revision <= watcher.notified
                 || revision > at
                 || revision < watcher.from
             {
@@ -225,8 +233,11 @@ impl WatchStream {
             }
             watcher.last_revision = revision;
         }
-        if response.events.is_empty() && !watcher.request.progress_notify {
-            return Err(format!("unrequested progress notification: {response:?}"));
+        if response.events.is_empty() {
+            if !watcher.request.progress_notify && !self.has_requested_progress {
+                return Err(format!("unrequested progress notification: {response:?}"));
+            }
+            watcher.notified = at;
         }
         watcher.last_was_fragment = response.fragment;
         watcher.received += response.events.len();

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use super::{WATCHER_CHECK_COST, WatchCall};
+use super::{Control, WATCHER_CHECK_COST, WatchCall};
 use crate::node::ExtraMessage;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::raft::NodeId;
@@ -22,8 +22,9 @@ const SUBSCRIBED_MS: u64 = 10_000;
 /// Streams with more watchers, and longer prefixes, get no notifications.
 const WATCHERS_MAX: usize = 512;
 const PREFIX_BYTES_MAX: usize = 256;
-/// The cost (`store::cost`) of sending a notification, and of subscribing to a prefix.
-const NOTIFICATION_COST: u64 = 10_000;
+/// The cost (`store::cost`) of notifying a stream, of each of its messages, and of subscribing to a prefix.
+const NOTIFICATION_COST: u64 = 9_500;
+const MESSAGE_COST: u64 = 500;
 const SUBSCRIPTION_COST: u64 = 200;
 /// All notifications together take a twentieth of the time, and half a millisecond at once.
 const COST_PER_MS: u64 = 50_000;
@@ -275,11 +276,16 @@ impl Core {
         if is_unread || call.long.is_some() || call.subscription.told >= revision {
             return 0;
         }
-        if let Some(message) = self.progress_of(call)
-            && let Some(connection) = connections.touch(key.connection)
-        {
-            connection.send_message(stream, message);
+        let cost = NOTIFICATION_COST + WATCHER_CHECK_COST * watchers as u64;
+        let Some(header) = self.progress_header(call) else { return cost };
+        // A client could apply a notification of the whole stream to a watch whose request is still on its way.
+        let active = call.watchers.iter().filter(|(_, it)| it.slot.is_some());
+        let ids = Vec::from_iter(active.map(|(id, _)| *id));
+        let Some(connection) = connections.touch(key.connection) else { return cost };
+        for &watch_id in &ids {
+            let control = Control { watch_id, ..Control::default() };
+            connection.send_message(stream, control.message(&header));
         }
-        NOTIFICATION_COST + WATCHER_CHECK_COST * watchers as u64
+        cost + MESSAGE_COST * ids.len() as u64
     }
 }

@@ -309,6 +309,12 @@ impl Core {
 
     /// The progress notification for a whole stream, if every watcher is synced or cancelled.
     fn progress_of(&self, call: &mut WatchCall) -> Option<Message> {
+        let control = Control { watch_id: NO_WATCHER, ..Control::default() };
+        Some(control.message(&self.progress_header(call)?))
+    }
+
+    /// The header of such a notification. The caller must send it.
+    fn progress_header(&self, call: &mut WatchCall) -> Option<Header> {
         self.node.applier.store.charge(WATCHER_CHECK_COST * call.watchers.len() as u64);
         let slots = call.watchers.values().filter_map(|watching| watching.slot);
         if call.watchers.is_empty() || !self.watch.hub.all_synced(slots) {
@@ -316,8 +322,7 @@ impl Core {
         }
         // Not the store's revision: events up to that one may still be unsent, and the client would resume after them.
         call.subscription.told = self.watch.hub.notified();
-        let control = Control { watch_id: NO_WATCHER, ..Control::default() };
-        Some(control.message(&self.header(call.subscription.told)))
+        Some(self.header(call.subscription.told))
     }
 
     /// Validates a create request and registers its watcher. Returns the response. `bytes` is the memory that it may take.

@@ -122,6 +122,9 @@ impl Watches {
         }
         let last = response.events.last().map_or(0, revision_of);
         let next = watcher.next(history).map(|at| revision_of(&history.changes[at]));
+        if response.events.is_empty() && next.is_some_and(|next| next <= told) {
+            return Err(format!("watcher {id} lacks events up to {told}"));
+        }
         if last > told || (!response.fragment && next == Some(last)) {
             return Err(format!(
                 "watcher {id} got only a part of {last}, with header revision {told}"
