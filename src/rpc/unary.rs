@@ -474,10 +474,22 @@ impl Core {
         if let (Method::MemberPromote, Err(error)) = (caller.method, &result) {
             self.metrics.promotion_failed(error);
         }
-        let took_us = self.took_us(&caller);
-        self.metrics.answered(caller.method, is_ok, took_us);
+        let took_us =
+            self.note_duration(&caller, code, result.as_ref().map_or(0, Message::body_len));
+        self.metrics.sent(caller.method, u64::from(is_ok));
+        let sent_bytes = result.as_ref().ok().map(Message::body_len);
+        self.note_timed_response(&caller, took_us, sent_bytes);
+        if connections.reply(caller, result) {
+            self.metrics.handled(caller.method, code);
+        }
+    }
+
+    /// Records and returns the time of a unary call that ends with a response of this many `bytes`. Logs a slow one.
+    #[inline]
+    pub(crate) fn note_duration(&mut self, caller: &Caller, code: Code, bytes: usize) -> u64 {
+        let took_us = self.took_us(caller);
+        self.metrics.answered(caller.method, code == Code::Ok, took_us);
         if self.options.traces {
-            let bytes = result.as_ref().map_or(0, Message::body_len);
             self.traces.add(caller.method, caller.since_ms, took_us / 1_000, code, bytes);
         }
         // Lock and election calls wait for other clients, so it is normal for them to take long.
@@ -489,17 +501,12 @@ impl Core {
                 "time spent" = format!("{:?}", Duration::from_micros(took_us)),
                 "response type" = caller.method.describe().path,
                 code = code.name(),
-                "response size" = result.as_ref().map_or(0, Message::body_len),
+                "response size" = bytes,
                 omitted = (omitted > 0).then_some(omitted),
                 "request stats"
             );
         }
-        self.metrics.sent(caller.method, u64::from(is_ok));
-        let sent_bytes = result.as_ref().ok().map(Message::body_len);
-        self.note_timed_response(&caller, took_us, sent_bytes);
-        if connections.reply(caller, result) {
-            self.metrics.handled(caller.method, code);
-        }
+        took_us
     }
 }
 

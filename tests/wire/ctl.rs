@@ -326,6 +326,16 @@ fn calls_below_a_millisecond_are_measured() {
 }
 
 #[test]
+fn slow_call_with_a_streamed_response_is_logged() {
+    let server = Server::start(Kind::Ringd, &["--warning-unary-request-duration=1ns"]);
+    for number in 0..12 {
+        written(&server.endpoint(), &["put", &format!("k{number}"), &"v".repeat(100_000)]);
+    }
+    written(&server.endpoint(), &["get", "k", "--prefix"]);
+    expect_logged(&server, "/etcdserverpb.KV/Range");
+}
+
+#[test]
 fn puts_succeed_while_users_are_being_changed() {
     let server = Server::start(Kind::Ringd, &["--bcrypt-cost=4"]);
     let at = server.endpoint();

@@ -26,6 +26,7 @@ pub struct LargeRangeCall {
     stall_timeout: StallTimeout,
     /// The call is read-only, so its client may safely retry it.
     is_read: bool,
+    sent_bytes: usize,
     /// The estimated memory of the call, without its unsent output.
     pub bytes: usize,
 }
@@ -87,7 +88,8 @@ impl Core {
         );
         let streamed = if is_read { streamed.client_read() } else { streamed };
         let stall_timeout = StallTimeout::new(caller, self.now_ms);
-        let call = LargeRangeCall { streamed, caller, stall_timeout, is_read, bytes };
+        let call =
+            LargeRangeCall { streamed, caller, stall_timeout, is_read, sent_bytes: 0, bytes };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
         self.scheduler.add_stream(connection, caller.stream);
     }
@@ -131,9 +133,14 @@ impl Core {
         };
         self.scheduler.streams.sorts.note(key, output.sort_memory);
         let caller @ Caller { method, tag, .. } = call.caller;
+        call.sent_bytes += output.bytes;
         match &end {
             None => self.note_sent(method, tag, output.bytes),
-            Some(end) => self.note_response(&caller, end.is_ok().then_some(output.bytes)),
+            Some(end) => {
+                let code = end.as_ref().err().map_or(Code::Ok, |error| error.code);
+                let took_us = self.note_duration(&caller, code, call.sent_bytes);
+                self.note_timed_response(&caller, took_us, end.is_ok().then_some(output.bytes));
+            }
         }
         // A read error fails the call, even if part of the response was already sent.
         if let Some(Err(error)) = end {
