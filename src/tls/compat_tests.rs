@@ -102,6 +102,7 @@ fn client_offering_only_p521_or_a_post_quantum_group_can_connect() {
         (Version::Tls12, NamedGroup::secp521r1),
         (Version::Tls13, NamedGroup::secp521r1),
         (Version::Tls13, NamedGroup::X25519MLKEM768),
+        (Version::Tls13, NamedGroup::secp256r1MLKEM768),
     ] {
         let policy = Policy::new(version, version, Vec::new()).unwrap();
         let server = material(&contents, &Rules::default(), &policy);

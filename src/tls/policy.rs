@@ -153,8 +153,8 @@ impl Policy {
 
     pub fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = aws_lc_rs::default_provider();
-        // P-521 goes last, so only clients that offer no other group use it.
-        provider.kx_groups.push(&p521::Group);
+        // These go last, so only clients that offer no other group use them.
+        provider.kx_groups.extend([aws_lc_rs::kx_group::SECP256R1MLKEM768, &p521::Group]);
         if !self.suites.is_empty() {
             let all = std::mem::take(&mut provider.cipher_suites);
             let is_13 = |suite: &&SupportedCipherSuite| suite.tls13().is_some();
