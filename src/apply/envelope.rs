@@ -327,6 +327,13 @@ pub fn unwrap(entry: Bytes) -> Result<DecodedEntry, Undecodable> {
     unwrap_up_to(entry, usize::MAX).map(|(entry, _)| entry)
 }
 
+/// Like [`unwrap`], but only checks a transaction, and leaves it empty. That needs no memory for its parts.
+pub(crate) fn unwrap_checking(entry: Bytes) -> Result<DecodedEntry, Undecodable> {
+    let (entry, txn) = unwrap_up_to(entry, 0)?;
+    txn.map_or(Ok(()), |it| it.check_rest())?;
+    Ok(entry)
+}
+
 /// Like [`unwrap`], but leaves a transaction empty if it has `parts_max` parts or more. It then returns the decoder for that.
 pub(crate) fn unwrap_up_to(
     mut entry: Bytes,

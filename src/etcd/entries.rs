@@ -177,7 +177,7 @@ fn request(data: Bytes) -> Result<Bytes, Unreadable> {
     }
     // An entry that cannot be decoded would stop the member when applied, and again at each start. An empty one begins
     // a leader's term.
-    match data.is_empty() || envelope::unwrap(data.clone()).is_ok() {
+    match data.is_empty() || envelope::unwrap_checking(data.clone()).is_ok() {
         true => Ok(envelope::with_etcd_order(data)),
         false => Err(Unreadable),
     }

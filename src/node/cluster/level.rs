@@ -136,13 +136,15 @@ impl Node {
     pub(in crate::node) fn can_append(&mut self, from: NodeId, entries: &[Entry]) -> bool {
         let (level_max, mut beyond) = (self.applier.options().level_max, None);
         let is_decodable = |entry: &Entry| match entry.kind {
-            EntryKind::Normal => match envelope::unwrap(entry.data.clone()).map(|it| it.request) {
-                Ok(Request::Level(raised)) if raised.level > level_max.into() => {
-                    beyond.get_or_insert(raised);
-                    true
+            EntryKind::Normal => {
+                match envelope::unwrap_checking(entry.data.clone()).map(|it| it.request) {
+                    Ok(Request::Level(raised)) if raised.level > level_max.into() => {
+                        beyond.get_or_insert(raised);
+                        true
+                    }
+                    decoded => decoded.is_ok(),
                 }
-                decoded => decoded.is_ok(),
-            },
+            }
             EntryKind::ConfChange => members::is_decodable_change(&entry.data),
         };
         if !entries.iter().all(is_decodable) {

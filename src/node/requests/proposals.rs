@@ -23,12 +23,10 @@ use crate::apply::envelope::{self, DecodedEntry, Kind, Request};
 use crate::auth::Identity;
 use crate::mutants::{self, Mutant};
 use crate::node::limits::{
-    DECODED_PARTS_MAX, DEDUP_IDS_MAX, FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES,
-    LOG_PENDING_BYTES_MAX,
+    DEDUP_IDS_MAX, FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX,
 };
 use crate::node::message::{PeerMessage, Refusal};
 use crate::node::{ExtraMessage, Node, Output, cluster::members};
-use crate::proto::TxnDecoder;
 use crate::raft::{self, EntryKind, NodeId, Term};
 
 /// Why a request did not become an entry.
@@ -554,19 +552,16 @@ impl Node {
             // Validate now: all members apply entries in the log without further checks.
             EntryKind::Normal => {
                 // Only the leader itself may propose a level.
-                let is_acceptable =
-                    |(found, unfinished): (DecodedEntry, Option<Box<TxnDecoder>>)| {
-                        found.id == id
-                            && unfinished.is_none_or(|it| it.check_rest().is_ok())
-                            && match found.request {
-                                Request::Level(_) => false,
-                                Request::Alarm(alarm) => !self.is_outdated_disarm(&alarm, &entry),
-                                _ => true,
-                            }
-                    };
+                let is_acceptable = |found: DecodedEntry| {
+                    found.id == id
+                        && match found.request {
+                            Request::Level(_) => false,
+                            Request::Alarm(alarm) => !self.is_outdated_disarm(&alarm, &entry),
+                            _ => true,
+                        }
+                };
                 entry.len() <= self.options.request_bytes_max
-                    && envelope::unwrap_up_to(entry.clone(), DECODED_PARTS_MAX)
-                        .is_ok_and(is_acceptable)
+                    && envelope::unwrap_checking(entry.clone()).is_ok_and(is_acceptable)
             }
             EntryKind::ConfChange => true,
         };

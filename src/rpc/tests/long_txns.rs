@@ -102,11 +102,11 @@ fn cancelled_transaction_is_not_proposed_and_holds_up_no_other() {
 
 #[test]
 fn entry_with_a_malformed_end_is_undecodable_also_if_only_its_beginning_is_kept() {
-    use crate::apply::envelope::{Kind, unwrap_up_to, wrap};
+    use crate::apply::envelope::{Kind, unwrap_checking, unwrap_up_to, wrap};
     let valid = txn(vec![put_of("a"), put_of("b")]).encode_to_vec();
     let entry = wrap(1, Kind::Txn, &[&valid[..], b"\x12\x05"].concat());
-    let (_, rest) = unwrap_up_to(entry.clone().into(), 1).unwrap();
-    assert!(rest.unwrap().check_rest().is_err());
+    assert!(unwrap_checking(wrap(1, Kind::Txn, &valid).into()).is_ok());
+    assert!(unwrap_checking(entry.clone().into()).is_err());
     for later in [wrap(1, Kind::Txn, &valid), wrap(1, Kind::Put, b"")] {
         assert!(unwrap_up_to([&entry[..], &later].concat().into(), 1).is_err());
     }
