@@ -375,6 +375,13 @@ fn txn_decoder_agrees_with_prost() {
 }
 
 #[test]
+fn nested_txn_has_no_room_for_further_operations() {
+    let op = decode_txn(nested(3)).unwrap().success.remove(0);
+    let Some(pb::request_op::Request::RequestTxn(inner)) = op.request else { panic!("{op:?}") };
+    assert_eq!(inner.success.capacity(), 1);
+}
+
+#[test]
 fn txn_is_freed_in_steps() {
     let mut garbage = TxnGarbage::default();
     garbage.add(decode_txn(nested(101)).unwrap());

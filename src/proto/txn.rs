@@ -84,8 +84,11 @@ impl TxnDecoder {
                 }
                 continue;
             }
-            let ended = std::mem::take(&mut self.txn);
+            let mut ended = std::mem::take(&mut self.txn);
             let Some(outer) = self.outer.pop() else { return Ok(Some(ended)) };
+            trim(&mut ended.compare);
+            trim(&mut ended.success);
+            trim(&mut ended.failure);
             (self.txn, self.rest) = (outer.txn, outer.rest);
             self.decode_op(outer.is_success, Some(Request::RequestTxn(ended)), outer.op_rest)?;
         }
@@ -138,6 +141,14 @@ impl TxnDecoder {
             branch.push(RequestOp { request });
         }
         Ok(())
+    }
+}
+
+/// A vector begins with room for four parts, which is 500 bytes for a nested transaction of four bytes. Longer ones are left
+/// alone, because a merge may extend them again and again.
+fn trim<T>(parts: &mut Vec<T>) {
+    if parts.len() < 4 {
+        parts.shrink_to_fit();
     }
 }
 

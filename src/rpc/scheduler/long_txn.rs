@@ -1,6 +1,6 @@
 //! Validates a transaction of many operations in steps, one in each event-loop iteration.
 //!
-//! Its job stays in its flow, and gets the result. The decoded form takes up to 50 MB, so there is only one at a time.
+//! Its job stays in its flow, and gets the result. The decoded form takes up to 90 MB, so there is only one at a time.
 
 use bytes::Bytes;
 
