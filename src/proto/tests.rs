@@ -382,6 +382,16 @@ fn nested_txn_has_no_room_for_further_operations() {
 }
 
 #[test]
+fn unknown_and_merged_fields_count_as_parts_of_a_txn() {
+    let in_op = |field: &[u8]| [&b"\x12"[..], &varint(200), &field.repeat(100)].concat();
+    for bytes in
+        [b"\x60\x00".repeat(100), in_op(b"\x60\x00"), in_op(b"\x22\x00"), in_op(b"\x12\x00")]
+    {
+        assert_eq!(TxnDecoder::new(bytes.into()).step(100), Ok(None));
+    }
+}
+
+#[test]
 fn txn_is_freed_in_steps() {
     let mut garbage = TxnGarbage::default();
     garbage.add(decode_txn(nested(101)).unwrap());

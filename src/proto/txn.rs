@@ -1,7 +1,8 @@
 //! A custom decoder for `TxnRequest`, the only recursive message. prost's recursion limit allows just fifty nested
 //! transactions, but etcd accepts as many as `--max-txn-ops` (128 by default).
 //!
-//! One request can have 390,000 compares and operations, its *parts*. So it can be decoded, and freed, in steps.
+//! One request can have 390,000 compares and operations, its *parts*. So it can be decoded, and freed, in steps. Unknown
+//! and merged fields count as parts too, because they take as much time.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -70,13 +71,13 @@ impl TxnDecoder {
         self.parts
     }
 
-    /// Decodes up to this many further `parts`. Returns the transaction if fewer were left.
+    /// Decodes about this many further `parts`. Returns the transaction if fewer were left.
     pub fn step(&mut self, parts: usize) -> Result<Option<TxnRequest>, Malformed> {
         let end = self.parts.saturating_add(parts);
         while self.parts < end {
             if self.rest.has_remaining() {
-                let Some((field, part)) = take_field(&mut self.rest, 3)? else { continue };
                 self.parts += 1;
+                let Some((field, part)) = take_field(&mut self.rest, 3)? else { continue };
                 match field {
                     1 if self.keeps_parts => self.txn.compare.push(Compare::decode(part)?),
                     1 => drop(Compare::decode(part)?),
@@ -112,7 +113,9 @@ impl TxnDecoder {
         mut rest: Bytes,
     ) -> Result<(), Malformed> {
         while rest.has_remaining() {
-            let Some((field, inner)) = take_field(&mut rest, 4)? else { continue };
+            let field = take_field(&mut rest, 4)?;
+            self.parts += usize::from(field.is_none() || request.is_some());
+            let Some((field, inner)) = field else { continue };
             match (field, &mut request) {
                 (1, Some(Request::RequestRange(range))) => range.merge(inner)?,
                 (2, Some(Request::RequestPut(put))) => put.merge(inner)?,

@@ -15,7 +15,7 @@ use crate::rpc::{Core, limits};
 
 /// The parts that one step decodes. It frees twice as many.
 const STEP_PARTS: usize = (limits::TURN_COST / limits::TXN_PART_COST) as usize;
-/// The shortest valid part is an empty nested transaction.
+/// The shortest valid part is an empty nested transaction. Only unknown or merged fields can be shorter.
 const VALID_PART_BYTES_MIN: usize = 4;
 
 #[derive(Default)]
@@ -80,7 +80,7 @@ impl Core {
                 decoded.parts = decoder.parts().try_into().unwrap_or(u32::MAX);
                 match txn {
                     Some(txn) => *stage = Stage::Checking(txn, 0),
-                    None if decoder.parts() == *parts_max => return Err(error::TOO_MANY_OPS),
+                    None if decoder.parts() >= *parts_max => return Err(error::TOO_MANY_OPS),
                     None => {}
                 }
                 return Ok(None);
