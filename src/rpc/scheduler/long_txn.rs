@@ -94,12 +94,11 @@ impl Core {
             pass => match TXN_CHECKS.get(pass - 3) {
                 Some(check) => check(txn, self.options.max_txn_ops)?,
                 None => {
-                    let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
                     let worst = match std::mem::take(&mut decoded.unbounded_parts) {
                         0 => 0,
                         parts => self.worst_cost(txn, parts),
                     };
-                    return Ok(Some(least.max(worst as u32)));
+                    return Ok(Some(worst as u32));
                 }
             },
         }

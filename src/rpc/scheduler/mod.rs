@@ -334,6 +334,10 @@ impl Core {
             caller.cost =
                 caller.cost.max(cost.expect("a long transaction starts once it is validated"));
         }
+        if let Some(decoded) = decoded.as_ref().filter(|_| !is_cheap) {
+            let least = decoded.parts.saturating_mul(4 * limits::TXN_PART_COST as u32);
+            caller.cost = caller.cost.max(least);
+        }
         let parts = match &decoded {
             Some(decoded) if decoded.request.is_ok() => decoded.unbounded_parts,
             _ => u16::from(caller.method == Method::LeaseRevoke),

@@ -111,3 +111,18 @@ fn entry_with_a_malformed_end_is_undecodable_also_if_only_its_beginning_is_kept(
         assert!(unwrap_up_to([&entry[..], &later].concat().into(), 1).is_err());
     }
 }
+
+/// Has 1,728 puts, which is not long.
+fn many_puts() -> TxnRequest {
+    let nest = |of: &dyn Fn(usize) -> Request| txn((0..12).map(of).collect());
+    let inner = |at: usize| Request::RequestTxn(nest(&|it| put_of(&format!("{at}/{it}"))));
+    nest(&|at| Request::RequestTxn(nest(&|it| inner(12 * at + it))))
+}
+
+#[test]
+fn transactions_of_a_new_client_count_with_their_operations() {
+    let mut flood = Flood::new(1);
+    (0..30).for_each(|_| flood.call(0, TXN, &many_puts()));
+    let proposed = flood.fixture.server.core.proposals.len();
+    assert!((1..=5).contains(&proposed), "{proposed}");
+}
