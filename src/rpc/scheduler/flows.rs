@@ -36,6 +36,10 @@ impl Flow {
         self.jobs.first_key_value().map(|(_, job)| &**job)
     }
 
+    pub fn first_mut(&mut self) -> Option<&mut Job> {
+        self.jobs.values_mut().next().map(|job| &mut **job)
+    }
+
     pub fn work_of(&mut self, stream: StreamId) -> Option<&mut Work> {
         self.jobs.get_mut(&stream).map(|job| &mut job.work)
     }

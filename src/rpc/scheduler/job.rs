@@ -8,6 +8,7 @@ use crate::node::LARGE_REQUEST_BYTES;
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
+use crate::rpc::limits;
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest, txn_of};
@@ -159,6 +160,17 @@ impl Job {
     pub fn unvalidated_txn(&self) -> Option<&Bytes> {
         match &self.work {
             Work::Call(message, Some(decoded)) if decoded.needs_validation() => Some(message),
+            _ => None,
+        }
+    }
+
+    /// Decodes a transaction that was not decoded on arrival, and returns the cost of that.
+    pub fn decode_txn(&mut self, txn_ops_max: usize) -> Option<u64> {
+        match (self.caller.method, &mut self.work) {
+            (Method::Txn, Work::Call(message, decoded @ None)) => {
+                let txn = DecodedRequest::of(Method::Txn, message.clone(), txn_ops_max);
+                Some(u64::from(decoded.insert(txn).parts) * limits::TXN_PART_COST)
+            }
             _ => None,
         }
     }

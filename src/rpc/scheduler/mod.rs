@@ -528,11 +528,16 @@ impl Core {
                 return (cost, Some(Resource::Log));
             }
             if class == Class::LargeWrite
-                && let Some(job) = connection.flows.get(class).first()
-                && let Some(message) = job.unvalidated_txn()
+                && let Some(job) = connection.flows.get_mut(class).first_mut()
             {
-                cost += self.scheduler.long_txns.begin(job.caller, message);
-                return (cost, Some(Resource::Cpu));
+                if let Some(message) = job.unvalidated_txn() {
+                    cost += self.scheduler.long_txns.begin(job.caller, message);
+                    return (cost, Some(Resource::Cpu));
+                }
+                if let Some(decoding) = job.decode_txn(self.options.max_txn_ops) {
+                    cost += decoding;
+                    continue;
+                }
             }
             let Some(job) = connection.flows.pop(class) else { break };
             let (caller, work) = self.scheduler.memory.unbox(job);

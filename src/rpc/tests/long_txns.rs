@@ -5,7 +5,8 @@ use prost::Message;
 use super::fixture::frame;
 use super::flood::{Flood, RANGE, TXN, get, op, put};
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
+use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest};
+use crate::rpc::limits;
 
 fn txn(requests: Vec<Request>) -> TxnRequest {
     TxnRequest { success: requests.into_iter().map(op).collect(), ..Default::default() }
@@ -27,7 +28,7 @@ fn put_of(key: &str) -> Request {
 fn call(flood: &mut Flood, connection: usize, txn: &TxnRequest) {
     flood.call(connection, TXN, txn);
     let (_, stream) = *flood.open.last().unwrap();
-    flood.peers[connection].grant(&mut flood.fixture, stream, 1 << 24);
+    flood.peers[connection].grant(&mut flood.fixture, stream, 1 << 22);
 }
 
 fn key_count(flood: &Flood) -> u64 {
@@ -125,4 +126,18 @@ fn transactions_of_a_new_client_count_with_their_operations() {
     (0..30).for_each(|_| flood.call(0, TXN, &many_puts()));
     let proposed = flood.fixture.server.core.proposals.len();
     assert!((1..=5).contains(&proposed), "{proposed}");
+}
+
+#[test]
+fn transactions_beyond_the_input_of_an_iteration_are_decoded_later() {
+    let mut flood = Flood::new(1);
+    (0..100).for_each(|_| call(&mut flood, 0, &many_puts()));
+    let read = Request::RequestRange(RangeRequest { key: vec![1; 5_000].into(), ..get("") });
+    for txn in [txn(vec![read]), long(vec![put_of("b")])] {
+        call(&mut flood, 0, &txn);
+    }
+    let received = flood.fixture.server.core.scheduler.received;
+    assert!(received < 3 * limits::INPUT_COST_MAX, "{received}");
+    flood.finish();
+    assert_eq!(flood.fixture.server.node().applier.counts.txns, 101, "the read is no entry");
 }

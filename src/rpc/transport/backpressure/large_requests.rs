@@ -332,13 +332,20 @@ impl Core {
             arrived.as_ref().is_some_and(|it| matches!(it.stage, Stage::Arriving { .. }));
         let (since_ms, was_held) =
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
-        let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
+        // One read from a socket can complete hundreds of transactions. The scheduler decodes the further ones.
+        let is_deferred = decoded.is_none()
+            && caller.method == Method::Txn
+            && self.scheduler.received >= 2 * limits::INPUT_COST_MAX;
+        let decoded = match is_deferred {
+            true => None,
+            false => decoded.or_else(|| self.decode_kv(caller.method, &message)),
+        };
         let is_overdue = client_deadline_ms <= self.now_ms;
         // Other calls need no room in the log. As large writes, they would escape the limits of their own class.
-        let is_write =
-            matches!(caller.method, Method::Alarm | Method::MemberAdd | Method::MemberUpdate)
-                || Class::of_call(caller.method, message.len(), decoded.as_ref())
-                    .is_some_and(Class::is_write);
+        let is_write = is_deferred
+            || matches!(caller.method, Method::Alarm | Method::MemberAdd | Method::MemberUpdate)
+            || Class::of_call(caller.method, message.len(), decoded.as_ref())
+                .is_some_and(Class::is_write);
         if !is_overdue && !is_write {
             return self.call(connections, caller, message, decoded);
         }
@@ -346,6 +353,7 @@ impl Core {
         // unread. A request past its deadline is queued only to be ended.
         let must_wait = was_held
             || is_overdue
+            || is_deferred
             || self.scheduler.has_large_writes()
             || decoded.as_ref().is_some_and(DecodedRequest::is_long_txn);
         if !must_wait
