@@ -14,17 +14,6 @@ use ringd::proto::mvccpb::{Event, KeyValue, event::EventType};
 use crate::committed::Check;
 use crate::model::{Change, Model, in_interval};
 
-/// If a watcher is at least this many revisions behind, the server reads its missed events on another thread while new
-/// revisions arrive. The checker then allows the events to come in several responses.
-const FAR_REVISIONS: i64 = 32;
-/// While the store has had fewer key changes than this, and they total less than `SCAN_BYTES`, the server can send a
-/// lagging watcher all its missed events in one response.
-const SCAN_CHANGES: usize = 1_000;
-/// While all key changes total fewer bytes than this, they fit into the 2 MiB of events that the server builds at a
-/// time for lagging watchers. The 2 MiB must hold each value up to three times: in events with and without `prev_kv`,
-/// and as the `prev_kv` of the next change.
-const SCAN_BYTES: usize = 512 << 10;
-
 /// The key range and options of a watch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WatchSpec {
@@ -86,23 +75,9 @@ impl Watch {
                 "events up to revision {last} have {header_revision} in their header"
             ));
         }
-        let may_be_partial = self.may_get_partial_response(header_revision, model);
         self.events += events.len() as u64;
         self.next = last + 1;
-        match self.progress(header_revision, model) {
-            Err(_) if may_be_partial => Ok(()),
-            progress => progress,
-        }
-    }
-
-    /// Whether the server may need several responses to send this watch all its events up to `header_revision`. As in
-    /// etcd, each of these responses has `header_revision` in its header. The changes of all keys count, because
-    /// lagging watchers are served together and share one size limit.
-    fn may_get_partial_response(&self, header_revision: i64, model: &Model) -> bool {
-        let (changes, bytes) = model.size_at(header_revision);
-        header_revision - self.next >= FAR_REVISIONS
-            || changes >= SCAN_CHANGES
-            || bytes >= SCAN_BYTES
+        self.progress(header_revision, model)
     }
 
     fn is_event_of(&self, event: &Event, change: &Change, model: &Model) -> Check {
@@ -270,12 +245,12 @@ mod tests {
     }
 
     #[test]
-    fn lagging_watcher_may_get_a_header_revision_newer_than_its_events() {
+    fn checker_detects_a_header_revision_that_skips_events_or_is_below_them() {
         let mut model = model();
-        (0..FAR_REVISIONS).for_each(|_| _ = model.put(&put_op("c", "2")));
+        (0..100).for_each(|_| _ = model.put(&put_op("c", "2")));
         let mut watch = Watch::new(all(false), 2);
-        watch.events(&events(&model, &[0]), model.current, &model).unwrap();
-        assert_eq!(watch.next, 3);
+        assert!(watch.clone().events(&events(&model, &[0]), model.current, &model).is_err());
+        watch.events(&events(&model, &[0]), 2, &model).unwrap();
         assert!(watch.events(&events(&model, &[1, 2]), 2, &model).unwrap_err().contains("header"));
     }
 

@@ -337,7 +337,10 @@ fn lagging_watcher_receives_events_in_batches_of_1000() {
                 let response: pb::WatchResponse = stream.message().await;
                 heard.push((revision(&response), response.events.len()));
             }
-            assert_eq!(heard, [(newest, 1_000), (newest, 1_000), (newest, 500)], "{kind}");
+            // An intended difference: ringd's headers say how far the watcher has come.
+            let [first, second] =
+                if matches!(kind, Kind::Ringd) { [1_001, 2_001] } else { [newest; 2] };
+            assert_eq!(heard, [(first, 1_000), (second, 1_000), (newest, 500)], "{kind}");
         });
     }
 }

@@ -416,9 +416,6 @@ impl Core {
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view()).trusting(self.now_ms);
         self.watch.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
-        // Responses to unsynced watchers carry this revision. A later progress notification must not report a lower
-        // one.
-        sink.header.revision = self.watch.hub.notified();
         if let Some((_, backlog)) = read {
             self.watch.hub.take_back(backlog.map_err(MvccError::into_corruption)?, &mut sink);
         }
@@ -630,24 +627,17 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
     }
 
-    /// Sends past events to an unsynced watcher. As in etcd, the response header carries the newest revision, even if
-    /// more past events follow.
-    fn late_events(&mut self, to: Recipient<StreamKey>, _: i64, events: &[&[u8]]) {
-        self.events(to, self.header.revision, events);
-    }
-
     fn long_events(
         &mut self,
         to: Recipient<StreamKey>,
         revision: i64,
-        is_late: bool,
+        _is_late: bool,
         events: LongEvents,
     ) {
         if to.id == lock_election::WATCHER {
             // Treat this like a compaction: the call reads the current state again.
             return self.woken.push(LockEvents::new(to, revision, &[]));
         }
-        let revision = if is_late { self.header.revision } else { revision };
         let header = Header { revision, ..self.header };
         let Some((connection, stream)) = self.connections.stream(to.stream) else { return };
         if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
