@@ -313,6 +313,12 @@ impl<S: Copy> WatchHub<S> {
         Some(self.groups.get(self.get(slot)?.group).range.bounds())
     }
 
+    /// The first revision that a watcher has not got.
+    pub(crate) fn next_revision(&self, slot: WatcherSlot) -> Option<i64> {
+        let watcher = self.get(slot)?;
+        Some(watcher.next.max(if watcher.synced { self.notified + 1 } else { 0 }))
+    }
+
     pub(crate) fn set_owner(&mut self, slot: WatcherSlot, owner: Owner) {
         self.watchers[slot.index as usize].owner = owner;
     }

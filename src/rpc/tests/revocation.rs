@@ -126,6 +126,24 @@ fn put_behind(world: &mut World, keys: &[&'static str]) {
     world.settle();
 }
 
+/// The header revision and the compact revision of each cancellation.
+fn ends(world: &World, stream: u32) -> Vec<(i64, i64)> {
+    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+    let ends = all.iter().filter(|it| it.canceled);
+    ends.map(|it| (it.header.unwrap().revision, it.compact_revision)).collect()
+}
+
+#[test]
+fn denial_has_the_first_missing_revision_as_its_compact_revision() {
+    let mut world = World::new();
+    let stream = world.watch(&["a"]);
+    ["a", "b"].into_iter().for_each(|key| world.put(key));
+    world.settle();
+    world.revoke_a();
+    put_behind(&mut world, &["a"]);
+    assert_eq!((world.watched(stream), ends(&world, stream)), ([vec![0], vec![0]], vec![(3, 4)]));
+}
+
 #[test]
 fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
     // Checking the permissions of 7,000 watchers takes several event-loop iterations.

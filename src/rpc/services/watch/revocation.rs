@@ -172,25 +172,35 @@ impl Core {
                 break;
             }
             *checks = checks.saturating_sub(1 + watching.bytes as usize / CHECK_BYTES);
-            if let Some((key, end)) = watching.slot.and_then(|slot| self.watch.hub.keys_of(slot))
+            if let Some(slot) = watching.slot
+                && let Some((key, end)) = self.watch.hub.keys_of(slot)
                 && !access.reads(&self.node.applier.auth, key, end)
+                && let Some(next) = self.watch.hub.next_revision(slot)
             {
-                denied.push(*id);
+                denied.push((*id, next));
             }
         }
         let is_done = access.rest.is_none();
         if is_done {
             access.checked = revision;
         }
-        for watching in denied.iter().filter_map(|id| watchers.remove(id)) {
+        for watching in denied.iter().filter_map(|(id, _)| watchers.remove(id)) {
             *bytes -= watching.bytes as usize;
             connection.key_bytes -= watching.bytes as usize;
             watching.slot.into_iter().for_each(|slot| self.watch.hub.cancel(slot));
         }
-        let header = self.current_header();
-        for watch_id in denied {
+        // Without a compact revision, the Go client drops its buffered events, reports no error, and can panic at the next
+        // progress notification. etcd's grpc-proxy does not pass such an end on.
+        for (watch_id, compact_revision) in denied {
+            let header = self.header((compact_revision - 1).min(self.watch.hub.notified()));
             let cancel_reason = watch_reason(&error::PERMISSION_DENIED).into();
-            let control = Control { watch_id, canceled: true, cancel_reason, ..Control::default() };
+            let control = Control {
+                watch_id,
+                created: false,
+                canceled: true,
+                compact_revision,
+                cancel_reason,
+            };
             self.metrics.sent(Method::Watch, 1);
             connection.send_message(stream, control.message(&header));
         }

@@ -185,10 +185,10 @@ impl Copier {
                 let response = updates.response;
                 if response.canceled {
                     self.bar.finish_and_clear();
-                    let text = match response.compact_revision {
-                        0 => response.cancel_reason,
-                        _ => "etcdserver: mvcc: required revision has been compacted".to_owned(),
-                    };
+                    let mut text = response.cancel_reason;
+                    if text.is_empty() && response.compact_revision != 0 {
+                        text = "etcdserver: mvcc: required revision has been compacted".to_owned();
+                    }
                     return Err(Failure::error(text)
                         .with_hint("changes are missing: copy everything anew, without --rev"));
                 }

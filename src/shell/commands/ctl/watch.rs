@@ -142,15 +142,15 @@ impl Running {
         if response.canceled {
             let reason = match (response.compact_revision, response.cancel_reason.as_str()) {
                 (0, "") => "etcdserver: mvcc: required revision is a future revision",
-                (0, reason) => reason,
-                _ => "etcdserver: mvcc: required revision has been compacted",
+                (_, "") => "etcdserver: mvcc: required revision has been compacted",
+                (_, reason) => reason,
             };
             eprintln!("watch was canceled ({reason})");
             match response.compact_revision {
-                0 => hint::after(reason).into_iter().for_each(|hint| eprintln!("hint: {hint}")),
-                oldest => {
+                oldest if oldest != 0 && response.cancel_reason.is_empty() => {
                     eprintln!("hint: the oldest revision that is left is {oldest}: --rev={oldest}")
                 }
+                _ => hint::after(reason).into_iter().for_each(|hint| eprintln!("hint: {hint}")),
             }
         } else if response.events.is_empty() {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
