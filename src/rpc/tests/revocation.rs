@@ -145,6 +145,20 @@ fn denial_has_the_first_missing_revision_as_its_compact_revision() {
 }
 
 #[test]
+fn denial_has_a_future_header_revision_for_the_grpc_proxy() {
+    let mut world = World::new();
+    let (own, start_revision) = (world.open("/etcdserverpb.Watch/Watch"), i64::MAX - 2);
+    let create =
+        pb::WatchCreateRequest { key: "__lostleader".into(), start_revision, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, own, &request, false);
+    let stream = world.watch(&["a"]);
+    world.revoke_a();
+    world.settle();
+    assert_eq!(ends(&world, stream), [(start_revision, 2)]);
+}
+
+#[test]
 fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
     // Checking the permissions of 7,000 watchers takes several event-loop iterations.
     for count in [1, 7_000] {

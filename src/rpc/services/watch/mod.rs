@@ -272,6 +272,7 @@ impl Core {
         (call.client, call.tag) = (Some(connection.client.clone()), tag.of_client());
         let answer = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                connection.is_grpc_proxy |= revocation::is_from_grpc_proxy(&create);
                 Some(self.create_watch(credentials, call, key, create, bytes))
             }
             Some(RequestUnion::CancelRequest(cancel)) => {

@@ -10,6 +10,7 @@ use super::{Control, WatchCall};
 use crate::auth::{Auth, Identity};
 use crate::grpc::Code;
 use crate::h2::StreamId;
+use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::rpc::Core;
 use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::error::{self, RpcError};
@@ -26,6 +27,15 @@ const RETRY_MS: u64 = 100;
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
+
+/// etcd's grpc-proxy watches this key from this revision, to notice the loss of the leader. It repeats that while it is refused.
+const PROXY_KEY: &[u8] = b"__lostleader";
+const PROXY_FUTURE_REVISION: i64 = i64::MAX - 2;
+
+pub(super) fn is_from_grpc_proxy(create: &WatchCreateRequest) -> bool {
+    // The proxy's namespace can precede the key.
+    create.start_revision == PROXY_FUTURE_REVISION && create.key.ends_with(PROXY_KEY)
+}
 
 /// The user of a stream, and the auth revision of its last permission check.
 #[derive(Default)]
@@ -192,7 +202,11 @@ impl Core {
         // Without a compact revision, the Go client drops its buffered events, reports no error, and can panic at the next
         // progress notification. etcd's grpc-proxy does not pass such an end on.
         for (watch_id, compact_revision) in denied {
-            let header = self.header((compact_revision - 1).min(self.watch.hub.notified()));
+            let header = self.header(match connection.is_grpc_proxy {
+                // The proxy would join each new watch from a later revision to this ended one.
+                true => PROXY_FUTURE_REVISION,
+                false => (compact_revision - 1).min(self.watch.hub.notified()),
+            });
             let cancel_reason = watch_reason(&error::PERMISSION_DENIED).into();
             let control = Control {
                 watch_id,
