@@ -226,6 +226,13 @@ fn outline_fits_a_log_that_has_only_votes_after_its_restart() {
     run(3_301_001_235);
 }
 
+/// Regression test. With these seeds, the clock was set back while several processes waited to be added. Each of their
+/// statuses led to an empty entry.
+#[test]
+fn repeated_times_of_waiting_processes_are_adopted_once() {
+    [6_101_000_518, 6_101_001_082].into_iter().for_each(|seed| _ = run(seed));
+}
+
 /// Regression test. With this seed, a leader that had been paused made a last upload, which looked like that of a copy.
 #[test]
 fn paused_leader_leaves_no_rival_range_in_the_backup() {

@@ -36,7 +36,7 @@ impl Node {
             return;
         }
         // This process has seen the later jumps of a shared clock itself.
-        let is_first = self.status_of(from).is_none();
+        let is_first = !self.has_had_status(from);
         self.with_backup(|backup, node| {
             // If only a follower has seen a jump, the two members do not share a clock.
             let may_apply =

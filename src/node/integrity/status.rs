@@ -46,12 +46,17 @@ fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// Maximum number of senders in `Statuses::dropped`.
+const DROPPED_MAX: usize = 1_024;
+
 #[derive(Default)]
 pub(super) struct Statuses {
     own: Arc<Status>,
     /// The latest status of each member that sends one. Releases before 0.4.0 and etcd do not. A lagging list may lack
     /// the leader, the source of a snapshot and the last sender, so their statuses are kept too.
     peers: BTreeMap<NodeId, Arc<Status>>,
+    /// The other senders, whose statuses were dropped.
+    dropped: BTreeSet<NodeId>,
     /// The members that have last connected without a status.
     earlier: BTreeSet<u64>,
     /// Whether an earlier release has run on this data directory.
@@ -95,6 +100,11 @@ impl Node {
     /// The latest status of the member `id`, which may have stopped since.
     pub(in crate::node) fn status_of(&self, id: NodeId) -> Option<&Status> {
         self.integrity.statuses.peers.get(&id).map(|status| &**status)
+    }
+
+    /// Whether this process has had a status from `id`, even if it has not kept it.
+    pub(in crate::node) fn has_had_status(&self, id: NodeId) -> bool {
+        self.status_of(id).is_some() || self.integrity.statuses.dropped.contains(&id)
     }
 
     /// Whether authentication is enabled here, or at the leader.
@@ -165,7 +175,7 @@ impl Node {
         if let Some(status) = status {
             self.learn_times(from, status);
         }
-        let (Statuses { peers, earlier, .. }, cluster) =
+        let (Statuses { peers, dropped, earlier, .. }, cluster) =
             (&mut self.integrity.statuses, &self.applier.cluster);
         // During the replay, the list may still lack members.
         earlier.retain(|id| *id != from.0 && !cluster.is_removed(*id));
@@ -181,7 +191,11 @@ impl Node {
         }
         let senders = [self.raft.leader(), self.snapshots.incoming.as_ref().map(Incoming::from)];
         let is_needed = |id: NodeId| cluster.member(id.0).is_some() || senders.contains(&Some(id));
-        peers.retain(|id, _| *id != from && is_needed(*id));
+        dropped.extend(peers.extract_if(.., |id, _| *id == from || !is_needed(*id)).map(|it| it.0));
+        dropped.remove(&from);
+        while dropped.len() > DROPPED_MAX {
+            dropped.pop_first();
+        }
         peers.extend(status.map(|status| (from, status.clone())));
     }
 }
