@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::fixture::{Fixture, Peer};
+use super::fixture::{Fixture, Peer, frame};
+use super::flood::{op, put};
 use crate::apply::envelope::Kind;
 use crate::auth::Identity;
 use crate::auth::jwt::Jwt;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use crate::rpc::access::TokenKind;
@@ -171,6 +173,24 @@ fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
         assert_eq!(world.watched(stream), [vec![0], (1..=count as i64).collect()]);
         assert_eq!(world.fixture.server.core.watch.hub.len(), 1);
     }
+}
+
+#[test]
+fn watcher_that_catches_up_gets_no_event_before_its_stream_is_checked() {
+    let mut world = World::new();
+    // The scan of these changes ends after the revocation, and before the check reaches the last watcher.
+    let nth = |it: usize| op(Request::RequestPut(put(&format!("z{it}"), Vec::new())));
+    let txn = pb::TxnRequest { success: (0..1_000).map(nth).collect(), ..Default::default() };
+    world.root.send(&mut world.fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
+    (0..12).for_each(|_| _ = world.ok("KV/Txn", &txn));
+    let stream = world.watch(&vec!["b"; 20_000]);
+    let create =
+        pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, stream, &request, false);
+    world.revoke_a();
+    put_behind(&mut world, &["a"]);
+    assert_eq!(world.watched(stream), [vec![], vec![20_000]]);
 }
 
 #[test]

@@ -394,6 +394,8 @@ impl Core {
     ) -> Result<(), Corruption> {
         self.cancel_ended_watchers(CANCELS_PER_TURN);
         self.needs_turn |= self.revoke_streams(connections);
+        self.watch.hub.has_unchecked_streams =
+            !self.watch.revocations.is_done(self.auth_revision());
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =
@@ -569,6 +571,10 @@ impl StreamSink<'_> {
     /// Sends one response with events. `more` marks it as a fragment that others follow.
     fn send(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]], more: bool) {
         let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };
+        debug_assert!(
+            !matches!(connection.calls.get(&stream), Some(Call::Watch(it)) if !it.is_checked(self.auth)),
+            "a stream gets events before its permissions are checked"
+        );
         let header = Header { revision, ..self.header };
         let len: usize = events.iter().map(|event| event.len()).sum();
         let mut message = Message::with_capacity(header.field_len() + 16 + len);

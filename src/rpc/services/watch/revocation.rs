@@ -80,6 +80,13 @@ pub struct Revocations {
     pub retry_ms: Option<u64>,
 }
 
+impl Revocations {
+    /// Whether all streams are checked at this [`Core::auth_revision`].
+    pub(super) fn is_done(&self, revision: u64) -> bool {
+        self.revision == revision && self.pass.is_none() && self.retry_ms.is_none()
+    }
+}
+
 impl Core {
     /// The access of a stream whose caller has just passed a permission check.
     pub(crate) fn granted_access(&mut self, credentials: &Credentials) -> Access {
