@@ -499,8 +499,7 @@ impl Server {
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
         }
-        deadline = deadline.min(core.watch.early.next_deadline_ms(now_ms));
-        deadline.min(core.watch.revocations.retry_ms.unwrap_or(u64::MAX))
+        deadline.min(core.watch.early.next_deadline_ms(now_ms))
     }
 
     #[cfg(feature = "internals")]

@@ -194,6 +194,30 @@ fn watcher_that_catches_up_gets_no_event_before_its_stream_is_checked() {
 }
 
 #[test]
+fn watcher_is_cancelled_while_a_large_response_is_unread_and_its_end_follows_that() {
+    let mut world = World::new();
+    for number in 0..40 {
+        world.ok("KV/Put", &put(&format!("b{number}"), vec![1; 500_000]));
+    }
+    let (key, range_end) = (bytes::Bytes::from("b"), bytes::Bytes::from("c"));
+    let stream = world.watch(&["a"]);
+    let (all, prev_kv) = ((key.clone(), range_end.clone()), true);
+    let create = pb::WatchCreateRequest { key, range_end, prev_kv, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, stream, &request, false);
+    let delete = pb::DeleteRangeRequest { key: all.0, range_end: all.1, prev_kv: false };
+    world.send("KV/DeleteRange", &delete);
+    world.fixture.settle();
+    world.revoke_a();
+    world.fixture.settle();
+    assert_eq!(world.fixture.server.core.watch.hub.len(), 1);
+    (0..50).for_each(|_| world.settle());
+    assert_eq!(world.watched(stream), [vec![1], vec![0]]);
+    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+    assert!(all.last().unwrap().canceled);
+}
+
+#[test]
 fn observer_ends_with_its_permission_and_gets_no_later_leader() {
     let mut world = World::new();
     let stream = world.observe();

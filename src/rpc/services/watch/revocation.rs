@@ -21,8 +21,6 @@ use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey
 const CHECKS_PER_TURN: usize = 2_000;
 /// Keys of this length count as one more check.
 const CHECK_BYTES: usize = 4 << 10;
-/// A stream in the middle of a large response is tried again after this time.
-const RETRY_MS: u64 = 100;
 
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 const LOGIN_NEEDED: RpcError =
@@ -76,14 +74,12 @@ pub struct Revocations {
     revision: u64,
     /// The last stream that an unfinished pass has checked, if any.
     pass: Option<Option<StreamKey>>,
-    /// When the streams that the last pass has skipped are tried again.
-    pub retry_ms: Option<u64>,
 }
 
 impl Revocations {
     /// Whether all streams are checked at this [`Core::auth_revision`].
     pub(super) fn is_done(&self, revision: u64) -> bool {
-        self.revision == revision && self.pass.is_none() && self.retry_ms.is_none()
+        self.revision == revision && self.pass.is_none()
     }
 }
 
@@ -109,13 +105,12 @@ impl Core {
 
     /// Continues the check of all streams. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
-        let (revision, now_ms) = (self.auth_revision(), self.now_ms);
+        let revision = self.auth_revision();
         let state = &mut self.watch.revocations;
-        let is_due = state.revision != revision || state.retry_ms.is_some_and(|at| at <= now_ms);
         let mut last = match state.pass {
             Some(last) => last,
-            None if is_due => {
-                (state.revision, state.retry_ms) = (revision, None);
+            None if state.revision != revision => {
+                state.revision = revision;
                 None
             }
             None => return false,
@@ -148,18 +143,17 @@ impl Core {
                 (call.access.checked, call.access.rest) = (revision, None);
                 true
             }
-            // No message can be sent in the middle of that response, whose events are older than the change.
-            Some(Call::Watch(call)) if call.long.is_some() => {
-                self.watch.revocations.retry_ms = Some(self.now_ms + RETRY_MS);
-                true
-            }
             Some(Call::Watch(_)) => {
                 let Some((connection, _)) = connections.touch_stream(key) else { return true };
                 let credentials = &connection.credentials(stream);
                 if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
                     self.identify_access(&mut call.access, credentials);
                     if call.access.who.is_none() && !call.watchers.is_empty() {
-                        self.fail(connections, key.connection, stream, LOGIN_NEEDED);
+                        match call.long {
+                            // No trailers can be sent in the middle of a message.
+                            Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
+                            None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
+                        }
                         return true;
                     }
                 }
@@ -223,7 +217,7 @@ impl Core {
                 cancel_reason,
             };
             self.metrics.sent(Method::Watch, 1);
-            connection.send_message(stream, control.message(&header));
+            connection.send_to_watch(stream, control.message(&header));
         }
         is_done
     }
