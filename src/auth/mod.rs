@@ -23,6 +23,7 @@ mod go_sort;
 mod grants;
 pub mod jwt;
 mod limits;
+mod losses;
 pub mod password;
 mod permissions;
 mod request;
@@ -43,6 +44,7 @@ pub use request::{Kind, Request};
 pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
+use losses::Losses;
 use permissions::Permissions;
 
 /// The name of the root user and of the root role, which has all permissions.
@@ -78,6 +80,8 @@ pub struct Damaged;
 struct User {
     stored: authpb::User,
     permissions: Permissions,
+    /// Whether the user had the root role when `permissions` were computed.
+    was_root: bool,
     /// The auth revisions from which the user has existed, and has had these permissions. They are not stored.
     added: u64,
     changed: u64,
@@ -85,7 +89,7 @@ struct User {
 
 impl User {
     fn new(stored: authpb::User, added: u64) -> User {
-        User { stored, permissions: Permissions::default(), added, changed: added }
+        User { stored, permissions: Permissions::default(), was_root: false, added, changed: added }
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -108,6 +112,7 @@ pub struct Auth {
     visited: u64,
     /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the next entry.
     replacing: Option<String>,
+    pub(crate) losses: Losses,
 }
 
 impl Default for Auth {
@@ -121,6 +126,7 @@ impl Default for Auth {
             records: Vec::new(),
             visited: 0,
             replacing: None,
+            losses: Losses::default(),
         }
     }
 }
@@ -155,7 +161,7 @@ impl Auth {
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
     /// the tokens of users who have since been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
-        self.tokens = former.tokens;
+        (self.tokens, self.losses) = (former.tokens, former.losses);
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         self.users.values_mut().for_each(|user| user.added = self.revision);
         for (name, then) in &former.users {
@@ -315,7 +321,13 @@ impl Auth {
         // The root role can be granted without a record, so a role may be missing.
         let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
         let permissions = roles.flat_map(|role| &role.key_permission);
-        user.permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
+        let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
+        let is_root = user.has_role(ROOT);
+        if self.is_enabled && !is_root {
+            let has_lost = user.was_root || !permissions.reads_all_of(&user.permissions);
+            self.losses.note(name, user.changed, &permissions, has_lost);
+        }
+        (user.permissions, user.was_root) = (permissions, is_root);
     }
 }
 

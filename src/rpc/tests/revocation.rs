@@ -228,6 +228,23 @@ fn observer_ends_with_its_permission_and_gets_no_later_leader() {
 }
 
 #[test]
+fn streams_end_if_their_permission_is_revoked_and_granted_again_at_once() {
+    let mut world = World::new();
+    let (watch, observe) = (world.watch(&["a", "b"]), world.observe());
+    world.revoke_a();
+    world.put("a");
+    world.send("Auth/RoleGrantPermission", &grant(Type::Read, "a", "b"));
+    put_behind(&mut world, &["a/1", "b"]);
+    assert_eq!(world.watched(watch), [vec![1], vec![0]]);
+    assert_eq!(world.user.status(observe), (Some("7"), DENIED));
+    world.token = world.fixture.log_in("u", "u");
+    let again = world.watch(&["a"]);
+    world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "x", "y"));
+    put_behind(&mut world, &["a"]);
+    assert_eq!(world.watched(again), [vec![0], vec![]]);
+}
+
+#[test]
 fn streams_end_if_their_user_is_deleted_and_added_again_at_once() {
     let mut world = World::new();
     let (watch, observe) = (world.watch(&["a"]), world.observe());

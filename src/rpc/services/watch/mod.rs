@@ -394,8 +394,11 @@ impl Core {
     ) -> Result<(), Corruption> {
         self.cancel_ended_watchers(CANCELS_PER_TURN);
         self.needs_turn |= self.revoke_streams(connections);
-        self.watch.hub.has_unchecked_streams =
-            !self.watch.revocations.is_done(self.auth_revision());
+        let is_checked = self.watch.revocations.is_done(self.auth_revision());
+        self.watch.hub.has_unchecked_streams = !is_checked;
+        if is_checked {
+            self.node.applier.auth.losses.clear();
+        }
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =

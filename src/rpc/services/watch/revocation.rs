@@ -60,9 +60,13 @@ impl Access {
         *self = Access { who: later.who.or(self.who.take()), ..later };
     }
 
+    /// Whether the user has been permitted to read a range ever since the last check.
     pub fn reads(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> bool {
-        !auth.is_enabled()
-            || self.who.as_ref().is_some_and(|who| auth.still_reads(who, key, range_end))
+        let reads = |who: &Identity| {
+            auth.still_reads(who, key, range_end)
+                && !auth.losses.concern(&who.user, self.checked, key, range_end)
+        };
+        !auth.is_enabled() || self.who.as_deref().is_some_and(reads)
     }
 }
 
