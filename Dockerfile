@@ -1,7 +1,7 @@
 # The image of ringd, which takes the place of etcd's: docker build -t ringd .
 #
 # `packaging/image` makes the same without a Docker daemon, and builds on this machine instead of in the first stage.
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /ringd
 COPY . .
 RUN packaging/root /image

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use heed::CommitOrAbort;
 use heed::types::Bytes;
-use redb::{ReadableDatabase, TableDefinition};
+use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 
 pub type Pair = (Vec<u8>, Vec<u8>);
 

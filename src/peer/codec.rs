@@ -286,7 +286,7 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
 /// cannot carry that, or if it saves less than an eighth.
 fn compressed_piece(data: &[u8], version: u16) -> Option<Vec<u8>> {
     (has(version, COMPRESSED_PIECE) && data.len() <= COMPRESSED_PIECE_BYTES_MAX)
-        .then(|| lz4_flex::compress_prepend_size(data))
+        .then(|| lz4_flex::block::compress_prepend_size(data))
         .filter(|compressed| compressed.len() <= data.len() - data.len() / 8)
 }
 
@@ -294,7 +294,7 @@ fn expanded_piece(body: &mut Bytes) -> Option<Bytes> {
     let len = body.try_get_u32_le().ok()? as usize;
     // The length comes from the network, so check it before allocating.
     (len <= COMPRESSED_PIECE_BYTES_MAX).then_some(())?;
-    let data = lz4_flex::decompress(&rest(body), len).ok()?;
+    let data = lz4_flex::block::decompress(&rest(body), len).ok()?;
     (data.len() == len).then(|| data.into())
 }
 

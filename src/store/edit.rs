@@ -438,7 +438,7 @@ mod tests {
         node.clear();
         let key = |last: u8| [&vec![b'p'; prefix][..], &[last]].concat();
         node.set_prefix(Parts(&key(b'a'), &[]), prefix);
-        for (index, last) in [b'a', b'b', b'c'].into_iter().enumerate() {
+        for (index, last) in b"abc".iter().copied().enumerate() {
             let key = key(last);
             let new =
                 |payload_len| NewEntry { key: &key, kind: NewKind::Leaf { payload_len }, flags: 0 };

@@ -30,7 +30,7 @@ pub async fn first_half(admin: &Admin, learner: &str) {
     }
     for (number, length) in LONG_KEYS.into_iter().enumerate() {
         // These keys differ only in their last byte.
-        for last in [b'a', b'b', b'c'] {
+        for last in *b"abc" {
             let mut key = vec![b'l'; length];
             key.push(last);
             admin.put(key, format!("value of a long key {number}"), 0).await;

@@ -40,11 +40,11 @@ impl Digest {
 
     pub fn bytes(mut self, bytes: &[u8]) -> Digest {
         // Eight at a time: long values would otherwise be most of a run.
-        let mut words = bytes.chunks_exact(8);
-        for word in &mut words {
-            self = self.word(u64::from_le_bytes(word.try_into().expect("eight bytes")));
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self = self.word(u64::from_le_bytes(*word));
         }
-        for byte in words.remainder() {
+        for byte in rest {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
         self.word(bytes.len() as u64)

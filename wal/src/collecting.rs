@@ -216,7 +216,7 @@ impl Collecting {
         // At first `stamped` points just past the header, in the middle of the first sector.
         let first = self.stamped / SECTOR_BYTES * SECTOR_BYTES;
         let disk = self.blocks.as_mut_slice();
-        for sector in disk[first..end].chunks_exact_mut(SECTOR_BYTES) {
+        for sector in disk[first..end].as_chunks_mut::<SECTOR_BYTES>().0 {
             sector[SECTOR_DATA_BYTES..].copy_from_slice(&stamp);
         }
         self.sum.update(&disk[self.stamped..end]);

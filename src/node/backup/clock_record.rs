@@ -77,8 +77,9 @@ impl ClockRecord {
         let periods = [self.skipped.unwrap_or_default(), self.current];
         let periods = periods.into_iter().chain(merged(self.earlier, EARLIER_MAX));
         let mut bytes = [0; CLOCK_RECORD_BYTES];
-        for (field, ms) in bytes.chunks_exact_mut(8).zip(periods.flat_map(<[u64; 2]>::from)) {
-            field.copy_from_slice(&ms.to_le_bytes());
+        let (fields, _) = bytes.as_chunks_mut();
+        for (field, ms) in fields.iter_mut().zip(periods.flat_map(<[u64; 2]>::from)) {
+            *field = ms.to_le_bytes();
         }
         bytes[REMAINING_OFFSET..][..8].copy_from_slice(&self.remaining_ms.to_le_bytes());
         bytes[UPTIME_OFFSET..BOOT_OFFSET].copy_from_slice(&self.uptime.ms.to_le_bytes());

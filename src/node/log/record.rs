@@ -84,8 +84,8 @@ pub fn decode_snapshot(record: &[u8]) -> Option<LogPosition> {
 fn words<const N: usize, const BYTES: usize>(values: [u64; N]) -> [u8; BYTES] {
     const { assert!(N * 8 == BYTES) };
     let mut out = [0; BYTES];
-    for (slot, value) in out.chunks_exact_mut(8).zip(values) {
-        slot.copy_from_slice(&value.to_le_bytes());
+    for (slot, value) in out.as_chunks_mut().0.iter_mut().zip(values) {
+        *slot = value.to_le_bytes();
     }
     out
 }
@@ -95,8 +95,8 @@ fn parse_words<const N: usize>(record: &[u8]) -> Option<[u64; N]> {
         return None;
     }
     let mut out = [0; N];
-    for (value, word) in out.iter_mut().zip(record.chunks_exact(8)) {
-        *value = u64::from_le_bytes(word.try_into().ok()?);
+    for (value, word) in out.iter_mut().zip(record.as_chunks().0) {
+        *value = u64::from_le_bytes(*word);
     }
     Some(out)
 }

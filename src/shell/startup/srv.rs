@@ -209,7 +209,7 @@ fn parse(response: &[u8]) -> Option<Result<Vec<Record>, u16>> {
     // Read the code from the header alone, because an error response may have an incomplete body.
     let code = header_buffer::rcode(response).ok()?;
     if code != RCODE::NoError {
-        return Some(Err(code as u16));
+        return Some(Err(code.into()));
     }
     let mut records = Vec::new();
     for answer in Packet::parse(response).ok()?.answers {

@@ -282,7 +282,7 @@ fn meet_second_cluster_during_upgrade(is_rolled_back: bool) {
         let path = managed.cluster.data_dir(at).join("member/ringd/peers");
         eventually(text, || std::fs::read_to_string(&path).ok().filter(|it| it.contains(text)));
     };
-    let first = Some(&old).filter(|_| !is_rolled_back);
+    let first = (!is_rolled_back).then_some(&old);
     (0..3).for_each(|at| restart(&mut managed, at, first));
     (0..3).for_each(|at| write(&managed, at));
     (0..2).for_each(|at| wait_for_peers(&managed, at, "urls"));

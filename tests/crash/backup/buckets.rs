@@ -120,7 +120,10 @@ fn start_bucket(lab: &mut Lab) -> Arc<Mutex<StrictBucket>> {
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).expect("a certificate");
     std::fs::write(lab.path("bundle"), certificate.pem()).expect("a file");
-    let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let builder =
+        rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = builder.expect("versions").with_no_client_auth().with_single_cert(
         vec![certificate.der().clone()],
         key.serialize_der().try_into().expect("a key"),
     );

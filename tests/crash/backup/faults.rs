@@ -232,7 +232,6 @@ fn wrong_settings_are_reported_at_the_start() {
     lab.refuses("backup list URL", "No such file");
 }
 
-/// The client of the store panics on both mistakes.
 #[test]
 fn malformed_credentials_do_not_end_the_member() {
     let (lab, [nobody, _]) = (Lab::new(), crate::ports::free_ports());
@@ -251,7 +250,7 @@ fn malformed_credentials_do_not_end_the_member() {
             "gs://backups".to_owned(),
             "GOOGLE_SERVICE_ACCOUNT_KEY",
             account.to_string(),
-            "client has failed",
+            "Invalid URI",
         ),
     ] {
         let prepare = Arc::new(move |command: &mut Command| {

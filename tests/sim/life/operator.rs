@@ -557,8 +557,7 @@ impl World {
         // The flags have no say while an earlier command is pinned, so the operator repeats the size as a command.
         let is_pinned =
             self.members[&leader].node().is_some_and(|node| node.applier.spec().is_pinned);
-        let request =
-            Report::of_command(0, Some(resize.clone()).filter(|_| is_command || is_pinned));
+        let request = Report::of_command(0, (is_command || is_pinned).then(|| resize.clone()));
         let Some(response) = self.ask(leader, Round::new(request, Vec::new())) else { return };
         let Some(view) = response.view().filter(|view| resize.progress(view).is_ok()) else {
             return;

@@ -150,7 +150,7 @@ impl Written {
         for (mut at, change) in [(start + 1, change), (end + 1, -change)] {
             while let Some(sum) = self.tree.get_mut(at) {
                 *sum += change;
-                at += at & at.wrapping_neg();
+                at += at.isolate_lowest_one();
             }
         }
     }

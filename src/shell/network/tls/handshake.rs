@@ -54,6 +54,7 @@ impl Handshakes {
 
     /// Runs a TLS handshake to completion. If `checks_address` is set, the other side's certificate must match the IP
     /// address that it connects from.
+    #[expect(clippy::result_large_err, reason = "a session is larger than the error")]
     pub async fn run(
         &self,
         socket: &Socket,
