@@ -1,6 +1,6 @@
 //! The order in which etcd keeps the permissions of a role that begin at the same key.
 //!
-//! etcd appends a new permission, and sorts with `sort.Sort` of Go. In Go 1.24 to 1.26 that is a pattern-defeating quicksort
+//! etcd appends a new permission, and sorts with `sort.Sort` of Go. In Go 1.24 to 1.27 that is a pattern-defeating quicksort
 //! (Peters, 2021), which does not keep the order of equal keys. That order decides which permission a later grant changes,
 //! so it must be the same in a cluster with etcd members. This module has the steps that such a list reaches. It lacks the
 //! heapsort that follows four to six uneven splits: a search for the worst lists stayed three splits short of that.

@@ -1,6 +1,6 @@
 module ringd/tests/tools/etcd-3.6
 
-go 1.26
+go 1.27
 
 tool (
 	go.etcd.io/etcd/etcdutl/v3
