@@ -197,7 +197,7 @@ def machines(count: int, srv: Path) -> Iterator[list[Machine]]:
             machine.boot()
         try:
             yield booted
-        except (Failure, subprocess.TimeoutExpired):
+        except Failure, subprocess.TimeoutExpired:
             for machine in booted:
                 machine.print_logs()
             raise
