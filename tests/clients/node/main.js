@@ -14,6 +14,8 @@ function connect() {
       certChain: fs.readFileSync(process.env.CERT),
       privateKey: fs.readFileSync(process.env.KEY),
     };
+    // Node.js refuses an IP address as the server's name.
+    options.grpcOptions = { 'grpc.ssl_target_name_override': 'localhost' };
   }
   return new Etcd3(options);
 }
