@@ -112,6 +112,7 @@ impl Auth {
         }
         // Unlike `disable`, this leaves the auth revision unchanged, as in etcd.
         self.set_enabled(true);
+        self.has_unchecked_loss = true;
         tracing::info!("enabled authentication");
         Ok(())
     }
@@ -197,6 +198,7 @@ impl Auth {
             return Err(AuthError::InvalidManagement);
         }
         self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
+        self.has_unchecked_loss = true;
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });
         // Otherwise the tokens would be valid for a later user of the same name.

@@ -23,7 +23,6 @@ mod go_sort;
 mod grants;
 pub mod jwt;
 mod limits;
-mod losses;
 pub mod password;
 mod permissions;
 mod request;
@@ -44,7 +43,6 @@ pub use request::{Kind, Request};
 pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
-use losses::Losses;
 use permissions::Permissions;
 
 /// The name of the root user and of the root role, which has all permissions.
@@ -112,7 +110,8 @@ pub struct Auth {
     visited: u64,
     /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the next entry.
     replacing: Option<String>,
-    pub(crate) losses: Losses,
+    /// Whether a user may have lost a right to read since the server last checked all open streams. It is not replicated.
+    pub(crate) has_unchecked_loss: bool,
 }
 
 impl Default for Auth {
@@ -126,7 +125,7 @@ impl Default for Auth {
             records: Vec::new(),
             visited: 0,
             replacing: None,
-            losses: Losses::default(),
+            has_unchecked_loss: false,
         }
     }
 }
@@ -161,7 +160,7 @@ impl Auth {
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
     /// the tokens of users who have since been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
-        (self.tokens, self.losses) = (former.tokens, former.losses);
+        (self.tokens, self.has_unchecked_loss) = (former.tokens, true);
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         self.users.values_mut().for_each(|user| user.added = self.revision);
         for (name, then) in &former.users {
@@ -323,10 +322,8 @@ impl Auth {
         let permissions = roles.flat_map(|role| &role.key_permission);
         let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
         let is_root = user.has_role(ROOT);
-        if self.is_enabled && !is_root {
-            let has_lost = user.was_root || !permissions.reads_all_of(&user.permissions);
-            self.losses.note(name, user.changed, &permissions, has_lost);
-        }
+        self.has_unchecked_loss = self.has_unchecked_loss
+            || (!is_root && (user.was_root || !permissions.reads_all_of(&user.permissions)));
         (user.permissions, user.was_root) = (permissions, is_root);
     }
 }

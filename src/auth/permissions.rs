@@ -54,11 +54,6 @@ impl Permissions {
 }
 
 impl Permissions {
-    /// A copy without the rights to write.
-    pub(super) fn for_reading(&self) -> Permissions {
-        Permissions { read: Intervals(self.read.0.clone()), write: Intervals::default() }
-    }
-
     pub(super) fn reads_all_of(&self, other: &Permissions) -> bool {
         other.read.0.iter().all(|(start, end)| self.read.contain(start, end.as_deref()))
     }

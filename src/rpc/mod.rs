@@ -357,6 +357,7 @@ impl Server {
         core.run_waiting_writes(&mut self.connections);
         core.request_read_index();
         core.needs_turn = false;
+        core.node.set_has_streams(!core.watch.revocations.streams.is_empty());
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();

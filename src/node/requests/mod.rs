@@ -38,6 +38,8 @@ pub(super) struct Requests {
     /// Committed entries that were not applied yet.
     pub committed: VecDeque<Entry>,
     pub backlog: Backlog,
+    /// Whether the server has streams whose permissions it checks after each change.
+    has_streams: bool,
     /// The log index at which replay at startup ends: the last entry that was in the log then. `None` once that entry
     /// is applied.
     replays_to: Option<u64>,
@@ -76,6 +78,7 @@ impl Requests {
         Requests {
             committed: VecDeque::new(),
             backlog: Backlog::default(),
+            has_streams: false,
             replays_to,
             reads: VecDeque::new(),
             lost_reads: Vec::new(),

@@ -245,6 +245,17 @@ fn streams_end_if_their_permission_is_revoked_and_granted_again_at_once() {
 }
 
 #[test]
+fn watcher_ends_if_authentication_is_disabled_right_after_its_revocation() {
+    let mut world = World::new();
+    // Its check takes several event-loop iterations.
+    let stream = world.watch(&[vec!["b"; 5_000], vec!["a"]].concat());
+    world.revoke_a();
+    world.put("a");
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    assert_eq!(world.watched(stream), [vec![], vec![5_000]]);
+}
+
+#[test]
 fn streams_end_if_their_user_is_deleted_and_added_again_at_once() {
     let mut world = World::new();
     let (watch, observe) = (world.watch(&["a"]), world.observe());

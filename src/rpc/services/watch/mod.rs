@@ -396,9 +396,7 @@ impl Core {
         self.needs_turn |= self.revoke_streams(connections);
         let is_checked = self.watch.revocations.is_done(self.auth_revision());
         self.watch.hub.has_unchecked_streams = !is_checked;
-        if is_checked {
-            self.node.applier.auth.losses.clear();
-        }
+        self.node.applier.auth.has_unchecked_loss &= !is_checked;
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =

@@ -2,6 +2,7 @@
 //!
 //! After each change of users or roles, a pass checks all streams in bounded steps. A stream that the change may concern
 //! gets no event until it is checked. The check uses the name of the stream's user, because its token may have expired.
+//! After a loss, the node applies no grant until the pass has ended, so that the pass sees every loss.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -60,13 +61,9 @@ impl Access {
         *self = Access { who: later.who.or(self.who.take()), ..later };
     }
 
-    /// Whether the user has been permitted to read a range ever since the last check.
     pub fn reads(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> bool {
-        let reads = |who: &Identity| {
-            auth.still_reads(who, key, range_end)
-                && !auth.losses.concern(&who.user, self.checked, key, range_end)
-        };
-        !auth.is_enabled() || self.who.as_deref().is_some_and(reads)
+        !auth.is_enabled()
+            || self.who.as_ref().is_some_and(|who| auth.still_reads(who, key, range_end))
     }
 }
 
