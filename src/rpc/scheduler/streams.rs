@@ -247,16 +247,22 @@ impl Core {
         let Some((connection, stream)) = connections.stream(key) else {
             return Ok(SliceStatus::Finished);
         };
-        let auth = &self.node.applier.auth;
-        let is_unchecked =
-            |call: &Call| matches!(call, Call::Watch(call) if !call.is_checked(auth));
-        if connection.has_unread_responses(stream)
-            || connection.calls.get(&stream).is_some_and(is_unchecked)
-        {
+        if connection.has_unread_responses(stream) {
             return Ok(SliceStatus::Waits);
         }
         let Some(message) = connection.next_message(stream)? else {
-            connections.touch(key.connection).into_iter().for_each(|it| it.release(stream));
+            let Some(connection) = connections.touch(key.connection) else {
+                return Ok(SliceStatus::Finished);
+            };
+            if let Some(Call::Watch(call)) = connection.calls.get(&stream)
+                && call.wants_progress
+            {
+                if !call.is_checked(&self.node.applier.auth) {
+                    return Ok(SliceStatus::Waits);
+                }
+                self.estimate(|core| core.send_progress(connection, stream));
+            }
+            connection.release(stream);
             return Ok(SliceStatus::Finished);
         };
         let mut result = Ok(());

@@ -118,6 +118,12 @@ impl World {
 
 /// Proposes puts that are applied in the same event-loop iteration as the last change, as those of another member can be.
 fn put_behind(world: &mut World, keys: &[&'static str]) {
+    propose_puts(world, keys);
+    world.settle();
+}
+
+/// A put of a client would be refused for its old auth revision.
+fn propose_puts(world: &mut World, keys: &[&'static str]) {
     world.fixture.turn();
     let node = world.fixture.server.node_mut();
     let root = Identity { user: "root".to_owned(), revision: u64::MAX };
@@ -125,7 +131,6 @@ fn put_behind(world: &mut World, keys: &[&'static str]) {
         let put = pb::PutRequest { key: (*key).into(), ..Default::default() };
         node.propose_for(Some(&root), Kind::Put as u32, &put.encode_to_vec()).unwrap();
     }
-    world.settle();
 }
 
 /// The header revision and the compact revision of each cancellation.
@@ -194,6 +199,28 @@ fn watcher_that_catches_up_gets_no_event_before_its_stream_is_checked() {
 }
 
 #[test]
+fn watcher_is_created_at_once_during_a_check_and_progress_follows_the_check() {
+    let mut world = World::new();
+    let stream = world.watch(&[vec!["b0"], vec!["b"; 20_000], vec!["a"]].concat());
+    world.revoke_a();
+    propose_puts(&mut world, &["b0"]);
+    for _ in 0..3 {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+    }
+    let create = pb::WatchCreateRequest { key: "b1".into(), ..Default::default() };
+    let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+    for request in [progress, RequestUnion::CreateRequest(create)] {
+        let request = pb::WatchRequest { request_union: Some(request) };
+        world.user.message(&mut world.fixture, stream, &request, false);
+    }
+    put_behind(&mut world, &["b1", "a"]);
+    assert_eq!(world.watched(stream), [vec![0, 20_002], vec![20_001]]);
+    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+    assert_eq!(all.last().unwrap().watch_id, -1);
+}
+
+#[test]
 fn watcher_is_cancelled_while_a_large_response_is_unread_and_its_end_follows_that() {
     let mut world = World::new();
     for number in 0..40 {
@@ -232,7 +259,6 @@ fn streams_end_if_their_permission_is_revoked_and_granted_again_at_once() {
     let mut world = World::new();
     let (watch, observe) = (world.watch(&["a", "b"]), world.observe());
     world.revoke_a();
-    world.put("a");
     world.send("Auth/RoleGrantPermission", &grant(Type::Read, "a", "b"));
     put_behind(&mut world, &["a/1", "b"]);
     assert_eq!(world.watched(watch), [vec![1], vec![0]]);
@@ -250,7 +276,7 @@ fn watcher_ends_if_authentication_is_disabled_right_after_its_revocation() {
     // Its check takes several event-loop iterations.
     let stream = world.watch(&[vec!["b"; 5_000], vec!["a"]].concat());
     world.revoke_a();
-    world.put("a");
+    propose_puts(&mut world, &["a"]);
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
     assert_eq!(world.watched(stream), [vec![], vec![5_000]]);
 }

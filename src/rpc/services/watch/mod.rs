@@ -83,6 +83,8 @@ pub struct WatchCall {
     /// The client and its rows in the statistics, once it has sent a request.
     pub client: Option<Rc<Client>>,
     pub tag: Tag,
+    /// Whether a progress request waits for the check of the permissions, during which watchers fall behind.
+    pub wants_progress: bool,
     access: Access,
     subscription: early_progress::Subscription,
 }
@@ -108,6 +110,7 @@ impl WatchCall {
             long: None,
             client: None,
             tag,
+            wants_progress: false,
             access: Access::default(),
             subscription: Default::default(),
         }
@@ -287,8 +290,9 @@ impl Core {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.subscribe(key, call);
-                if let Some(message) = self.progress_of(call) {
-                    connection.send_message(stream, message);
+                match call.is_checked(&self.node.applier.auth) {
+                    true => self.send_progress(connection, stream),
+                    false => call.wants_progress = true,
                 }
                 return;
             }
@@ -308,13 +312,17 @@ impl Core {
         connection.audited.remove(&stream);
     }
 
-    /// The progress notification for a whole stream, if every watcher is synced or cancelled.
-    fn progress_of(&self, call: &mut WatchCall) -> Option<Message> {
-        let control = Control { watch_id: NO_WATCHER, ..Control::default() };
-        Some(control.message(&self.progress_header(call)?))
+    /// Responds to a progress request, unless a watcher of the stream is unsynced.
+    pub(crate) fn send_progress(&self, connection: &mut Connection, stream: StreamId) {
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        call.wants_progress = false;
+        if let Some(header) = self.progress_header(call) {
+            let control = Control { watch_id: NO_WATCHER, ..Control::default() };
+            connection.send_message(stream, control.message(&header));
+        }
     }
 
-    /// The header of such a notification. The caller must send it.
+    /// The header of a progress notification, if every watcher of the stream is synced or cancelled. The caller must send it.
     fn progress_header(&self, call: &mut WatchCall) -> Option<Header> {
         self.node.applier.store.charge(WATCHER_CHECK_COST * call.watchers.len() as u64);
         let slots = call.watchers.values().filter_map(|watching| watching.slot);
@@ -357,8 +365,10 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
-        // The earlier watchers are checked, or this request would have waited.
-        call.access.renew(self.granted_access(credentials));
+        // Otherwise the earlier watchers still need their check.
+        if call.is_checked(&self.node.applier.auth) {
+            call.access.renew(self.granted_access(credentials));
+        }
         if call.watchers.is_empty() {
             self.watch.revocations.streams.insert(stream);
         }
