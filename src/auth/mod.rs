@@ -80,7 +80,7 @@ struct User {
     permissions: Permissions,
     /// Whether the user had the root role when `permissions` were computed.
     was_root: bool,
-    /// The auth revisions from which the user has existed, and has had these permissions. They are not stored.
+    /// The auth revisions from which the user has existed, and has lost no right to read. They are not stored.
     added: u64,
     changed: u64,
 }
@@ -155,6 +155,8 @@ impl Auth {
         // Permissions are computed only now, because a user may be loaded before their roles.
         let names: Vec<String> = self.users.keys().cloned().collect();
         names.iter().for_each(|name| self.refresh(name));
+        // Earlier losses are unknown.
+        self.users.values_mut().for_each(|user| user.changed = self.revision + 1);
     }
 
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
@@ -241,8 +243,8 @@ impl Auth {
         !self.is_enabled || user.is_some_and(reads)
     }
 
-    /// Whether `user` has the permissions that it had at `revision`.
-    pub(crate) fn is_unchanged(&self, user: &str, revision: u64) -> bool {
+    /// Whether `user` has lost no right to read since `revision`.
+    pub(crate) fn has_lost_nothing(&self, user: &str, revision: u64) -> bool {
         self.users.get(user).is_some_and(|user| user.changed <= revision)
     }
 
@@ -315,15 +317,15 @@ impl Auth {
     /// Recomputes a user's cached permissions from their roles.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else { return };
-        // The revision grows after the change.
-        user.changed = self.revision + 1;
         // The root role can be granted without a record, so a role may be missing.
         let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
         let permissions = roles.flat_map(|role| &role.key_permission);
         let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
         let is_root = user.has_role(ROOT);
-        self.has_unchecked_loss = self.has_unchecked_loss
-            || (!is_root && (user.was_root || !permissions.reads_all_of(&user.permissions)));
+        if !is_root && (user.was_root || !permissions.reads_all_of(&user.permissions)) {
+            // The revision grows after the change.
+            (user.changed, self.has_unchecked_loss) = (self.revision + 1, true);
+        }
         (user.permissions, user.was_root) = (permissions, is_root);
     }
 }

@@ -220,6 +220,28 @@ fn watcher_is_created_at_once_during_a_check_and_progress_follows_the_check() {
     assert_eq!(all.last().unwrap().watch_id, -1);
 }
 
+/// Puts `key`, and returns the number of event-loop iterations until the user has another response on `stream`.
+fn iterations_until_event(world: &mut World, stream: u32, key: &'static str) -> usize {
+    let before = world.user.answers[&stream].data.len();
+    propose_puts(world, &[key]);
+    let has_event = |_: &usize| {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+        world.user.take(&mut world.fixture);
+        world.user.answers[&stream].data.len() > before
+    };
+    (1..5_000).find(has_event).expect("an event")
+}
+
+#[test]
+fn further_permission_delays_no_event() {
+    let mut world = World::new();
+    let stream = world.watch(&[vec!["b"; 20_000], vec!["a"]].concat());
+    world.send("Auth/RoleGrantPermission", &grant(Type::Read, "x", "y"));
+    let iterations = iterations_until_event(&mut world, stream, "a");
+    assert!(iterations <= 4, "{iterations}");
+}
+
 #[test]
 fn watcher_is_cancelled_while_a_large_response_is_unread_and_its_end_follows_that() {
     let mut world = World::new();

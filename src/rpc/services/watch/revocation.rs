@@ -53,7 +53,7 @@ impl Access {
     pub fn is_current(&self, auth: &Auth) -> bool {
         !auth.is_enabled()
             || self.checked == auth.effective_revision()
-            || self.who.as_ref().is_some_and(|who| auth.is_unchanged(&who.user, self.checked))
+            || self.who.as_ref().is_some_and(|who| auth.has_lost_nothing(&who.user, self.checked))
     }
 
     /// Takes over a later check. One without authentication keeps the user.
@@ -140,7 +140,7 @@ impl Core {
         let revision = self.auth_revision();
         match connection.calls.get_mut(&stream) {
             Some(Call::Watch(call)) if call.access.is_current(&self.node.applier.auth) => {
-                // A snapshot forgets which users were unchanged, and need not begin another pass.
+                // A snapshot forgets which users have lost nothing, and need not begin another pass.
                 (call.access.checked, call.access.rest) = (revision, None);
                 true
             }
