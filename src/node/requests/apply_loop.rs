@@ -5,7 +5,7 @@ use crate::node::limits::{
     APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE,
 };
 use crate::node::{Lap, Node, Output, Stopwatch};
-use crate::raft::{Entry, EntryKind, LogIndex};
+use crate::raft::{EntryKind, LogIndex};
 use crate::store::Corruption;
 
 impl Node {
@@ -42,7 +42,7 @@ impl Node {
             let is_enough = is_enough && !self.applier.auth.is_replacing();
             if is_enough
                 || (applied > 0 && (is_later || envelope::is_compaction(&entry.data)))
-                || self.waits_for_streams(&entry)
+                || self.waits_for_streams(&entry, now_ms)
             {
                 self.requests.committed.push_front(entry);
                 break;
@@ -110,22 +110,6 @@ impl Node {
         }
         self.requests.backlog.remove_to(self.applier.applied_index());
         Ok(is_changed)
-    }
-
-    /// Whether `entry` could return a permission before the open streams have been checked for its loss.
-    #[inline]
-    fn waits_for_streams(&self, entry: &Entry) -> bool {
-        let auth = &self.applier.auth;
-        auth.has_unchecked_loss
-            && self.requests.has_streams
-            && !auth.is_replacing()
-            && entry.kind == EntryKind::Normal
-            && envelope::may_add_permissions(&entry.data)
-    }
-
-    /// Says whether clients have open watches or `Observe` calls.
-    pub(crate) fn set_has_streams(&mut self, has_streams: bool) {
-        self.requests.has_streams = has_streams;
     }
 
     /// Whether the next committed entry has had some of its slices.

@@ -9,6 +9,7 @@ pub(super) mod delay_limit;
 mod earlier_writes;
 mod grant_order;
 mod grants;
+mod held_grants;
 pub(super) mod ids;
 mod lease_expiry;
 pub(super) mod lease_requests;
@@ -38,8 +39,7 @@ pub(super) struct Requests {
     /// Committed entries that were not applied yet.
     pub committed: VecDeque<Entry>,
     pub backlog: Backlog,
-    /// Whether the server has streams whose permissions it checks after each change.
-    has_streams: bool,
+    held_grants: held_grants::HeldGrants,
     /// The log index at which replay at startup ends: the last entry that was in the log then. `None` once that entry
     /// is applied.
     replays_to: Option<u64>,
@@ -78,7 +78,7 @@ impl Requests {
         Requests {
             committed: VecDeque::new(),
             backlog: Backlog::default(),
-            has_streams: false,
+            held_grants: Default::default(),
             replays_to,
             reads: VecDeque::new(),
             lost_reads: Vec::new(),

@@ -8,6 +8,7 @@ use super::fixture::{Fixture, Peer, frame};
 use super::flood::{op, put};
 use crate::apply::envelope::Kind;
 use crate::auth::Identity;
+use crate::auth::Kind::{RoleGrantPermission, RoleRevokePermission};
 use crate::auth::jwt::Jwt;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
@@ -240,6 +241,27 @@ fn further_permission_delays_no_event() {
     world.send("Auth/RoleGrantPermission", &grant(Type::Read, "x", "y"));
     let iterations = iterations_until_event(&mut world, stream, "a");
     assert!(iterations <= 4, "{iterations}");
+}
+
+#[test]
+fn series_of_revocations_and_grants_holds_up_later_entries_only_briefly() {
+    let mut world = World::new();
+    let stream = world.watch(&vec!["b"; 20_000]);
+    let node = world.fixture.server.node_mut();
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    let (role, key, range_end) = ("u".to_owned(), "a".into(), "b".into());
+    let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end }.encode_to_vec();
+    let again = grant(Type::Read, "a", "b").encode_to_vec();
+    for _ in 0..100 {
+        node.propose_for(Some(&root), RoleRevokePermission as u32, &revoke).unwrap();
+        node.propose_for(Some(&root), RoleGrantPermission as u32, &again).unwrap();
+    }
+    let applied = |world: &World| world.fixture.server.node().applier.auth.revision();
+    let last = applied(&world) + 200;
+    (0..50).for_each(|_| world.fixture.settle());
+    assert!(applied(&world) >= last, "{} of {last}", applied(&world));
+    world.settle();
+    assert!(world.watched(stream)[1].is_empty());
 }
 
 #[test]
