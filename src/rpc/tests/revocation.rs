@@ -79,6 +79,11 @@ impl World {
     /// Opens a stream with a watcher for each key. Their IDs begin at 0.
     fn watch(&mut self, keys: &[&'static str]) -> u32 {
         let stream = self.open("/etcdserverpb.Watch/Watch");
+        self.watch_on(stream, keys);
+        stream
+    }
+
+    fn watch_on(&mut self, stream: u32, keys: &[&'static str]) {
         for some in keys.chunks(500) {
             for key in some {
                 let create = pb::WatchCreateRequest { key: (*key).into(), ..Default::default() };
@@ -92,7 +97,6 @@ impl World {
             }
             self.settle();
         }
-        stream
     }
 
     fn observe(&mut self) -> u32 {
@@ -211,14 +215,14 @@ fn watcher_is_created_at_once_during_a_check_and_progress_follows_the_check() {
     }
     let create = pb::WatchCreateRequest { key: "b1".into(), ..Default::default() };
     let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-    for request in [progress, RequestUnion::CreateRequest(create)] {
+    for request in [progress.clone(), progress, RequestUnion::CreateRequest(create)] {
         let request = pb::WatchRequest { request_union: Some(request) };
         world.user.message(&mut world.fixture, stream, &request, false);
     }
     put_behind(&mut world, &["b1", "a"]);
     assert_eq!(world.watched(stream), [vec![0, 20_002], vec![20_001]]);
     let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
-    assert_eq!(all.last().unwrap().watch_id, -1);
+    assert!(all.iter().rev().take(2).all(|it| it.watch_id == -1));
 }
 
 /// Puts `key`, and returns the number of event-loop iterations until the user has another response on `stream`.
@@ -338,6 +342,59 @@ fn streams_end_if_their_user_is_deleted_and_added_again_at_once() {
         .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
     assert_eq!(world.watched(watch), [vec![], vec![0]]);
     assert_eq!(world.user.status(observe), (Some("7"), DENIED));
+}
+
+#[test]
+fn new_user_of_the_same_name_keeps_a_watcher_that_it_creates_during_a_check() {
+    let mut world = World::new();
+    world.fixture.server.secured(world.user.id, Some("u"));
+    let other = world.user.open(&mut world.fixture, "/etcdserverpb.Watch/Watch", &[]);
+    world.user.grant(&mut world.fixture, other, 1 << 26);
+    let stream = world.user.open(&mut world.fixture, "/etcdserverpb.Watch/Watch", &[]);
+    let create = |world: &mut World, start_revision| {
+        let create =
+            pb::WatchCreateRequest { key: "b".into(), start_revision, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        world.user.message(&mut world.fixture, stream, &request, false);
+    };
+    ["z", "z"].into_iter().for_each(|key| world.put(key));
+    world.settle();
+    world.ok("KV/Compact", &pb::CompactionRequest { revision: 3, physical: false });
+    create(&mut world, 1);
+    world.settle();
+    let (name, password) = ("u".to_owned(), "u".to_owned());
+    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
+    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
+    world.ok("Auth/UserAdd", &add);
+    world
+        .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
+    // This stream is checked first, and takes several event-loop iterations.
+    world.watch_on(other, &vec!["b0"; 20_000]);
+    world.revoke_a();
+    for _ in 0..3 {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+    }
+    create(&mut world, 0);
+    put_behind(&mut world, &["b"]);
+    assert_eq!(world.watched(stream), [vec![1], vec![]]);
+}
+
+#[test]
+fn stream_of_a_deleted_user_never_gets_the_rights_of_a_later_one() {
+    let mut world = World::new();
+    let stream = world.watch(&["a"]);
+    let (name, password) = ("u".to_owned(), "other".to_owned());
+    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
+    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
+    world.ok("Auth/UserAdd", &add);
+    world
+        .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.watch_on(stream, &["b"]);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["b"]);
+    assert_eq!(world.watched(stream), [vec![], vec![0, 1]]);
 }
 
 #[test]

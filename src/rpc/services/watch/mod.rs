@@ -83,8 +83,8 @@ pub struct WatchCall {
     /// The client and its rows in the statistics, once it has sent a request.
     pub client: Option<Rc<Client>>,
     pub tag: Tag,
-    /// Whether a progress request waits for the check of the permissions, during which watchers fall behind.
-    pub wants_progress: bool,
+    /// The progress requests that wait for the check of the permissions, during which watchers fall behind.
+    pub progress_requests: u16,
     access: Access,
     subscription: early_progress::Subscription,
 }
@@ -110,7 +110,7 @@ impl WatchCall {
             long: None,
             client: None,
             tag,
-            wants_progress: false,
+            progress_requests: 0,
             access: Access::default(),
             subscription: Default::default(),
         }
@@ -292,7 +292,7 @@ impl Core {
                 self.subscribe(key, call);
                 match call.is_checked(&self.node.applier.auth) {
                     true => self.send_progress(connection, stream),
-                    false => call.wants_progress = true,
+                    false => call.progress_requests = call.progress_requests.saturating_add(1),
                 }
                 return;
             }
@@ -315,7 +315,6 @@ impl Core {
     /// Responds to a progress request, unless a watcher of the stream is unsynced.
     pub(crate) fn send_progress(&self, connection: &mut Connection, stream: StreamId) {
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
-        call.wants_progress = false;
         if let Some(header) = self.progress_header(call) {
             let control = Control { watch_id: NO_WATCHER, ..Control::default() };
             connection.send_message(stream, control.message(&header));
@@ -366,7 +365,8 @@ impl Core {
             Err(reason) => return refused(reason),
         };
         // Otherwise the earlier watchers still need their check.
-        if call.is_checked(&self.node.applier.auth) {
+        let has_none = || call.watchers.values().all(|it| it.slot.is_none());
+        if call.is_checked(&self.node.applier.auth) || has_none() {
             call.access.renew(self.granted_access(credentials));
         }
         if call.watchers.is_empty() {
