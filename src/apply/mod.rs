@@ -357,7 +357,11 @@ impl Applier {
         if let Some(long) = self.long.take() {
             return self.apply_slice(long, (index, term), slices, observe);
         }
-        self.auth.end_replacement();
+        // Users keep their rights until the grant is applied, so that only a real loss makes the server check their streams.
+        let ends_replacement = self.auth.is_replacing() && envelope::is_grant(data);
+        if !ends_replacement {
+            self.auth.end_replacement();
+        }
         if data.is_empty() {
             self.advance(index, term);
             // The empty entry that a new leader appends to find out what is committed.
@@ -383,6 +387,9 @@ impl Applier {
         }
         let before = self.counters();
         let result = self.dispatch(who, request, data, now_ms);
+        if ends_replacement {
+            self.auth.end_replacement();
+        }
         self.add_effect(before, id);
         if result.is_ok() {
             observe(self, id, who, request)?;

@@ -105,7 +105,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Must precede every request in the log. A change of the leader may have dropped the grant.
+    /// Must follow the grant, and precede any other request in the log. A change of the leader may have dropped the grant.
     #[inline]
     pub(crate) fn end_replacement(&mut self) {
         if let Some(role) = self.replacing.take() {

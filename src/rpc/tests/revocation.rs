@@ -242,9 +242,12 @@ fn iterations_until_event(world: &mut World, stream: u32, key: &'static str) -> 
 fn further_permission_delays_no_event() {
     let mut world = World::new();
     let stream = world.watch(&[vec!["b"; 20_000], vec!["a"]].concat());
-    world.send("Auth/RoleGrantPermission", &grant(Type::Read, "x", "y"));
-    let iterations = iterations_until_event(&mut world, stream, "a");
-    assert!(iterations <= 4, "{iterations}");
+    // The last one takes a revocation and a grant.
+    for (kind, end) in [(Type::Read, "y"), (Type::Read, "z"), (Type::Readwrite, "z")] {
+        world.send("Auth/RoleGrantPermission", &grant(kind, "x", end));
+        let iterations = iterations_until_event(&mut world, stream, "a");
+        assert!(iterations <= 4, "{iterations}");
+    }
 }
 
 #[test]
