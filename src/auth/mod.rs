@@ -108,7 +108,7 @@ pub struct Auth {
     records: Vec<Record>,
     /// The users and permissions that changes have visited.
     visited: u64,
-    /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the next entry.
+    /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the grant or another entry.
     replacing: Option<String>,
     /// Whether a user may have lost a right to read since the server last checked all open streams. It is not replicated.
     pub(crate) has_unchecked_loss: bool,

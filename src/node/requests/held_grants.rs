@@ -1,7 +1,7 @@
 //! After a user has lost a right to read, a grant waits until the server has checked the open streams.
 //!
 //! Otherwise the check could miss the loss. All later entries wait too, and a check of many watchers takes many event-loop
-//! iterations. So long waits may take only a share of the time. Beyond it, a stream goes on if its permission is back in time.
+//! iterations. So long waits are rate-limited. Over the limit, the grant is applied at once, and the check can miss the loss.
 
 use crate::apply::envelope;
 use crate::node::Node;

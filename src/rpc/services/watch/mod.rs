@@ -364,7 +364,7 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
-        // Otherwise the earlier watchers still need their check.
+        // Renewing the access would skip a pending check of the earlier watchers.
         let has_none = || call.watchers.values().all(|it| it.slot.is_none());
         if call.is_checked(&self.node.applier.auth) || has_none() {
             call.access.renew(self.granted_access(credentials));

@@ -2,7 +2,7 @@
 //!
 //! After each change of users or roles, a pass checks all streams in bounded steps. A stream that the change may concern
 //! gets no event until it is checked. The check uses the name of the stream's user, because its token may have expired.
-//! After a loss, the node applies no grant until the pass has ended, so that the pass sees every loss.
+//! After a loss, the node delays grants until the pass has ended, up to a rate limit (`node::requests::held_grants`).
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
