@@ -114,6 +114,16 @@ impl World {
         [fed.map(|it| it.watch_id).collect(), denied.map(|it| it.watch_id).collect()]
     }
 
+    /// Deletes `u`, and adds a user with the same name and role.
+    fn replace_user(&mut self) {
+        let (name, password) = ("u".to_owned(), "other".to_owned());
+        self.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
+        let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
+        self.ok("Auth/UserAdd", &add);
+        let grant = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
+        self.ok("Auth/UserGrantRole", &grant);
+    }
+
     fn revoke_a(&mut self) {
         let (role, key, range_end) = ("u".to_owned(), "a".into(), "b".into());
         let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
@@ -365,12 +375,7 @@ fn new_user_of_the_same_name_keeps_a_watcher_that_it_creates_during_a_check() {
     world.ok("KV/Compact", &pb::CompactionRequest { revision: 3, physical: false });
     create(&mut world, 1);
     world.settle();
-    let (name, password) = ("u".to_owned(), "u".to_owned());
-    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
-    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
-    world.ok("Auth/UserAdd", &add);
-    world
-        .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
+    world.replace_user();
     // This stream is checked first, and takes several event-loop iterations.
     world.watch_on(other, &vec!["b0"; 20_000]);
     world.revoke_a();
@@ -387,12 +392,7 @@ fn new_user_of_the_same_name_keeps_a_watcher_that_it_creates_during_a_check() {
 fn stream_of_a_deleted_user_never_gets_the_rights_of_a_later_one() {
     let mut world = World::new();
     let stream = world.watch(&["a"]);
-    let (name, password) = ("u".to_owned(), "other".to_owned());
-    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
-    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
-    world.ok("Auth/UserAdd", &add);
-    world
-        .ok("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name.clone(), role: name });
+    world.replace_user();
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
     world.watch_on(stream, &["b"]);
     world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
