@@ -204,13 +204,6 @@ pub(crate) fn is_grant(entry: &[u8]) -> bool {
     field_of(entry, auth::Kind::RoleGrantPermission as u32).is_some()
 }
 
-/// Whether an entry may give a user a permission, or must be applied together with one that does.
-pub(crate) fn may_add_permissions(entry: &[u8]) -> bool {
-    let kinds = [auth::Kind::RoleGrantPermission, auth::Kind::UserGrantRole, auth::Kind::Disable];
-    let adds = |field| field == PRECEDES_GRANT_FIELD || kinds.iter().any(|it| *it as u32 == field);
-    fields(entry).any(|(field, _)| adds(field))
-}
-
 /// Whether an entry revokes a permission, or deletes a role.
 pub(crate) fn removes_permissions(entry: &[u8]) -> bool {
     let kinds = [auth::Kind::RoleRevokePermission, auth::Kind::RoleDelete];

@@ -112,7 +112,7 @@ impl Auth {
         }
         // Unlike `disable`, this leaves the auth revision unchanged, as in etcd.
         self.set_enabled(true);
-        self.has_unchecked_loss = true;
+        self.losses.add_for_all();
         tracing::info!("enabled authentication");
         Ok(())
     }
@@ -122,6 +122,7 @@ impl Auth {
             return;
         }
         self.set_enabled(false);
+        self.losses.disabled_index = self.losses.index;
         self.commit();
         tracing::info!("disabled authentication");
     }
@@ -198,7 +199,9 @@ impl Auth {
             return Err(AuthError::InvalidManagement);
         }
         self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
-        self.has_unchecked_loss = true;
+        if self.is_enabled {
+            self.losses.add(&request.name);
+        }
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });
         // Otherwise the tokens would be valid for a later user of the same name.

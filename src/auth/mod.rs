@@ -23,6 +23,7 @@ mod go_sort;
 mod grants;
 pub mod jwt;
 mod limits;
+pub(crate) mod losses;
 pub mod password;
 mod permissions;
 mod request;
@@ -43,7 +44,8 @@ pub use request::{Kind, Request};
 pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
-use permissions::Permissions;
+use losses::Losses;
+use permissions::{ALL_KEYS, Interval, Permissions};
 
 /// The name of the root user and of the root role, which has all permissions.
 pub const ROOT: &str = "root";
@@ -80,14 +82,17 @@ struct User {
     permissions: Permissions,
     /// Whether the user had the root role when `permissions` were computed.
     was_root: bool,
-    /// The auth revisions from which the user has existed, and has lost no right to read. They are not stored.
+    /// The auth revision from which the user has existed. It is not stored.
     added: u64,
-    changed: u64,
 }
 
 impl User {
     fn new(stored: authpb::User, added: u64) -> User {
-        User { stored, permissions: Permissions::default(), was_root: false, added, changed: added }
+        User { stored, permissions: Permissions::default(), was_root: false, added }
+    }
+
+    fn readable(&self) -> &[Interval] {
+        if self.was_root { &ALL_KEYS } else { self.permissions.readable() }
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -110,8 +115,7 @@ pub struct Auth {
     visited: u64,
     /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the grant or another entry.
     replacing: Option<String>,
-    /// Whether a user may have lost a right to read since the server last checked all open streams. It is not replicated.
-    pub(crate) has_unchecked_loss: bool,
+    pub(crate) losses: Losses,
 }
 
 impl Default for Auth {
@@ -125,7 +129,7 @@ impl Default for Auth {
             records: Vec::new(),
             visited: 0,
             replacing: None,
-            has_unchecked_loss: false,
+            losses: Losses::default(),
         }
     }
 }
@@ -155,14 +159,13 @@ impl Auth {
         // Permissions are computed only now, because a user may be loaded before their roles.
         let names: Vec<String> = self.users.keys().cloned().collect();
         names.iter().for_each(|name| self.refresh(name));
-        // Earlier losses are unknown.
-        self.users.values_mut().for_each(|user| user.changed = self.revision + 1);
     }
 
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
     /// the tokens of users who have since been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
-        (self.tokens, self.has_unchecked_loss) = (former.tokens, true);
+        (self.tokens, self.losses) = (former.tokens, former.losses);
+        let is_enforced = former.is_enabled && self.is_enabled;
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         self.users.values_mut().for_each(|user| user.added = self.revision);
         for (name, then) in &former.users {
@@ -173,9 +176,20 @@ impl Auth {
                 self.tokens.drop_user(name);
             }
             // Another user of this name would have needed a deletion, an addition and a role.
-            if let Some(now) = now.filter(|_| has_password || self.revision < former.revision + 3) {
-                now.added = then.added;
+            match now.filter(|_| has_password || self.revision < former.revision + 3) {
+                Some(now) => now.added = then.added,
+                None if is_enforced => self.losses.add(name),
+                None => {}
             }
+        }
+        for (name, now) in &self.users {
+            let then = former.users.get(name).map_or(&[][..], User::readable);
+            self.losses.note(name, (then, now.readable()), is_enforced);
+        }
+        match (former.is_enabled, self.is_enabled) {
+            (false, true) => self.losses.add_for_all(),
+            (true, false) => self.losses.disabled_index = self.losses.index,
+            _ => {}
         }
         self.tokens.set_enabled(self.is_enabled);
     }
@@ -234,18 +248,24 @@ impl Auth {
         }
     }
 
-    /// Whether `who` is the same user as at `who.revision`, and may now read a range.
-    pub(crate) fn still_reads(&self, who: &Identity, key: &[u8], range_end: &[u8]) -> bool {
+    /// Whether `who` has had the right to read a range ever since the log index `index`, as far as that is unchecked. A later user
+    /// of the same name does not count, unless `who.revision` covers its addition.
+    pub(crate) fn has_read_since(
+        &self,
+        who: Option<&Identity>,
+        index: u64,
+        (key, range_end): (&[u8], &[u8]),
+    ) -> bool {
+        if !self.is_enabled && self.losses.disabled_index <= index {
+            return true;
+        }
+        let Some(who) = who else { return false };
         let user = self.users.get(&who.user).filter(|user| user.added <= who.revision);
-        let reads = |user: &User| {
-            user.has_role(ROOT) || user.permissions.permit(Right::Read, key, range_end)
+        let range = || {
+            permissions::interval(Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end))
         };
-        !self.is_enabled || user.is_some_and(reads)
-    }
-
-    /// Whether `user` has lost no right to read since `revision`.
-    pub(crate) fn has_lost_nothing(&self, user: &str, revision: u64) -> bool {
-        self.users.get(user).is_some_and(|user| user.changed <= revision)
+        user.is_some_and(|it| it.was_root || it.permissions.permit(Right::Read, key, range_end))
+            && !self.losses.has_gained(&who.user, range, index)
     }
 
     /// Returns the end of the contiguous range starting at `key` on which `who` has `right`; `None` means unbounded.
@@ -261,10 +281,7 @@ impl Auth {
     }
 
     /// Returns the sorted key ranges that `who` may read, or `None` for the root role and while auth is disabled.
-    pub(crate) fn readable(
-        &self,
-        who: &Identity,
-    ) -> Result<Option<&[permissions::Interval]>, AuthError> {
+    pub(crate) fn readable(&self, who: &Identity) -> Result<Option<&[Interval]>, AuthError> {
         Ok(self.permissions_of(who)?.map(Permissions::readable))
     }
 
@@ -322,10 +339,8 @@ impl Auth {
         let permissions = roles.flat_map(|role| &role.key_permission);
         let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
         let is_root = user.has_role(ROOT);
-        if !is_root && (user.was_root || !permissions.reads_all_of(&user.permissions)) {
-            // The revision grows after the change.
-            (user.changed, self.has_unchecked_loss) = (self.revision + 1, true);
-        }
+        let readable = if is_root { &ALL_KEYS[..] } else { permissions.readable() };
+        self.losses.note(name, (user.readable(), readable), self.is_enabled);
         (user.permissions, user.was_root) = (permissions, is_root);
     }
 }

@@ -24,7 +24,7 @@ impl Permissions {
     pub fn of<'p>(permissions: impl Iterator<Item = &'p Permission>) -> Permissions {
         let (mut read, mut write) = (Vec::new(), Vec::new());
         for permission in permissions {
-            let interval = interval(permission);
+            let interval = interval(permission.key.clone(), permission.range_end.clone());
             match Type::try_from(permission.perm_type) {
                 Ok(Type::Readwrite) => {
                     read.push(interval.clone());
@@ -54,10 +54,6 @@ impl Permissions {
 }
 
 impl Permissions {
-    pub(super) fn reads_all_of(&self, other: &Permissions) -> bool {
-        other.read.0.iter().all(|(start, end)| self.read.contain(start, end.as_deref()))
-    }
-
     /// The sorted ranges that the user may read.
     pub(super) fn readable(&self) -> &[Interval] {
         &self.read.0
@@ -83,14 +79,37 @@ pub fn is_valid(key: &[u8], range_end: &[u8]) -> bool {
 /// A key range: inclusive start and exclusive end. An end of `None` means unbounded.
 pub(super) type Interval = (Bytes, Option<Bytes>);
 
-fn interval(permission: &Permission) -> Interval {
-    let end = match permission.range_end.as_ref() {
+pub(super) static ALL_KEYS: [Interval; 1] = [(Bytes::new(), None)];
+
+/// The interval of a key and a range end, as in requests.
+pub(super) fn interval(key: Bytes, range_end: Bytes) -> Interval {
+    let end = match range_end.as_ref() {
         // The smallest key after `key` is `key` followed by a zero byte.
-        b"" => Some([&permission.key, &b"\0"[..]].concat().into()),
+        b"" => Some([&key, &b"\0"[..]].concat().into()),
         b"\0" => None,
-        _ => Some(permission.range_end.clone()),
+        _ => Some(range_end),
     };
-    (permission.key.clone(), end)
+    (key, end)
+}
+
+/// The parts of `all` that are not in `removed`. Both are sorted and disjoint.
+pub(super) fn difference(all: &[Interval], removed: &[Interval]) -> Vec<Interval> {
+    let (mut rest, mut removed) = (Vec::new(), removed.iter().peekable());
+    'all: for (start, end) in all {
+        let mut start = start;
+        let is_before_end = |key: &Bytes| end.as_ref().is_none_or(|end| key < end);
+        while let Some((from, until)) = removed.peek().filter(|(from, _)| is_before_end(from)) {
+            if start < from {
+                rest.push((start.clone(), Some(from.clone())));
+            }
+            // It may cover later intervals too.
+            let Some(until) = until.as_ref().filter(|it| is_before_end(it)) else { continue 'all };
+            start = start.max(until);
+            removed.next();
+        }
+        rest.push((start.clone(), end.clone()));
+    }
+    rest
 }
 
 /// The key ranges that a user may read, or may write. They are sorted, and neither overlap nor touch.

@@ -160,6 +160,11 @@ impl Credentials {
         Credentials { token, by_gateway, common_name: None, token_bytes, client: None }
     }
 
+    /// Whether they could identify a user, now or once authentication is enabled.
+    pub fn may_name_user(&self) -> bool {
+        self.token.is_some() || self.common_name.is_some()
+    }
+
     pub fn is_nothing(&self) -> bool {
         self.token.is_none() && !self.by_gateway
     }

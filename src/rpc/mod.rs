@@ -357,7 +357,6 @@ impl Server {
         core.run_waiting_writes(&mut self.connections);
         core.request_read_index();
         core.needs_turn = false;
-        core.node.set_has_streams(!core.watch.revocations.streams.is_empty());
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();
@@ -500,6 +499,7 @@ impl Server {
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
         }
+        deadline = deadline.min(core.watch.revocations.next_deadline_ms());
         deadline.min(core.watch.early.next_deadline_ms(now_ms))
     }
 

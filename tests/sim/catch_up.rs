@@ -87,8 +87,10 @@ impl World {
             SnapshotOp::Discard => SnapshotDone::Discarded,
             SnapshotOp::Import(_) => SnapshotDone::Unusable,
         };
+        let applied = process.server.node().applier.applied_index();
         process.server.handle_io(io::Done::Snapshot(done), now);
         if is_install {
+            process.skipped.push(applied + 1..process.server.node().applier.applied_index());
             process.is_state_replaced = true;
             self.count("snapshots installed");
         }

@@ -4,9 +4,10 @@
 //! Entries come from the members' log writes, and commits from Raft's commit index. The code under test therefore needs
 //! no special hooks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use prost::Message;
 use ringd::apply::envelope::{self, Request};
 use ringd::auth::Identity;
 use ringd::membership::{Change, ProposedChange};
@@ -75,11 +76,20 @@ pub struct LeaseChange {
     pub granted_s: Option<i64>,
 }
 
+/// The field of an entry that FORMAT.md describes for the first half of a grant.
+#[derive(Message)]
+struct Marks {
+    #[prost(bytes = "vec", optional, tag = "2013")]
+    precedes_grant: Option<Vec<u8>>,
+}
+
 pub struct CommittedHistory {
     pub model: Model,
     founded: Summary,
     /// The users and roles from each log index on.
     users: BTreeMap<u64, Users>,
+    /// The log indexes of the revocations that are the first half of a grant.
+    first_halves: BTreeSet<u64>,
     entries: FxHashMap<(u64, u64), Logged>,
     /// The reference model's result for each committed entry, in log order. The first element is for log index 2,
     /// because index 1 stands for the cluster's bootstrap.
@@ -121,6 +131,7 @@ impl CommittedHistory {
             expects_url_updates: false,
             founded: model.summary(),
             users: [(0, Users::default())].into(),
+            first_halves: BTreeSet::new(),
             model,
             entries: FxHashMap::default(),
             applied: Vec::new(),
@@ -181,6 +192,11 @@ impl CommittedHistory {
 
     pub fn users_at(&self, index: u64) -> &Users {
         self.users.range(..=index).next_back().expect("it begins at 0").1
+    }
+
+    /// The users and roles that clients notice at `index`. A grant in two entries is one change.
+    pub fn visible_users_at(&self, index: u64) -> &Users {
+        self.users_at(index - u64::from(self.first_halves.contains(&index)))
     }
 
     pub fn index_of(&self, id: u64) -> Option<u64> {
@@ -257,6 +273,11 @@ impl CommittedHistory {
             self.note_id(unwrapped.id, index)?;
             if let Request::Alarm(request) = &unwrapped.request {
                 self.note_alarm(index, request)?;
+            }
+            if matches!(unwrapped.request, Request::Auth(_))
+                && Marks::decode(&entry.data[..]).is_ok_and(|it| it.precedes_grant.is_some())
+            {
+                self.first_halves.insert(index);
             }
             proposal = unwrapped.id;
             ends_lease = matches!(unwrapped.request, Request::LeaseRevoke(_));
@@ -374,7 +395,7 @@ impl CommittedHistory {
             Request::DeleteRange(_) | Request::Txn(_) => !users.is_outdated(who),
             Request::Auth(request) if !users.is_enabled || who.user == "root" => {
                 let mut users = users.clone();
-                users.apply(request, index);
+                users.apply(request);
                 self.users.insert(index, users);
                 true
             }

@@ -1,7 +1,8 @@
 //! The documented guarantees that etcd itself breaks. Two users make one call after another, at any member of a cluster
 //! whose members often lag. The model alone decides what is right:
 //!
-//! - A watch or an Observe gets no event after its user has lost the permission, and ends. Otherwise it goes on.
+//! - A watch or an Observe gets no event after its user has lost the permission, and ends, even if the permission
+//!   returns. Otherwise it goes on. It begins between its request and the end of a linearizable read that follows at once.
 //! - A list of leases and a transaction without operations reflect all that was committed before them. So does the
 //!   permission to renew a lease.
 //! - A put cannot keep the value or the lease of a key that its transaction has deleted.
@@ -33,6 +34,8 @@ const DENIED: &str = "etcdserver: permission denied";
 const KEY: &str = "p/1";
 const RANGES: [(&str, &str); 3] = [("p", ""), ("p", "q"), ("p/", "p0")];
 const LEASE: i64 = 1;
+/// A member that has confirmed no read for this long may judge a watch by its old state.
+const CUT_OFF_US: u64 = 800_000;
 
 /// A call on a connection of its own. The user is named by its certificate.
 struct Call {
@@ -96,11 +99,44 @@ impl Call {
 struct Stream {
     call: Call,
     is_watch: bool,
-    /// Its member's applied index when it began.
+    /// Its member's applied index, and the time, at its request.
     applied: u64,
+    opened_us: u64,
+    /// The linearizable read that follows its request, until one has succeeded.
+    read: Option<Call>,
+    /// The committed index at the end of that read. The stream has begun by then.
+    begun: u64,
+    /// Whether that read has taken [`CUT_OFF_US`].
+    was_cut_off: bool,
+}
+
+fn begin_read(world: &mut World, member: u64) -> Call {
+    let mut call = Call::open(world, member, "root", "/etcdserverpb.KV/Range");
+    call.send(world, &pb::RangeRequest { key: KEY.into(), ..Default::default() }, true);
+    call
 }
 
 impl Stream {
+    fn exchange(&mut self, world: &mut World) {
+        self.call.exchange(world);
+        let Some(read) = &mut self.read else { return };
+        read.exchange(world);
+        self.was_cut_off = world.now_us >= self.opened_us + CUT_OFF_US;
+        let Some(outcome) = &read.outcome else { return };
+        world.process(read.member).server.disconnect(read.conn);
+        if *outcome == Outcome::Ok {
+            (self.read, self.begun) = (None, world.committed_history.committed());
+        } else {
+            *read = begin_read(world, read.member);
+        }
+    }
+
+    /// Whether its creation was refused.
+    fn is_refused(&self) -> bool {
+        self.is_watch
+            && self.call.decoded::<pb::WatchResponse>().any(|it| it.created && it.canceled)
+    }
+
     /// The revisions of its events, and whether it has ended for lack of the permission.
     fn received(&self) -> (Vec<i64>, bool) {
         if !self.is_watch {
@@ -131,7 +167,7 @@ fn create(start_revision: i64) -> pb::WatchRequest {
 impl Run {
     fn wait(&mut self, us: u64) {
         self.world.run_until(self.world.now_us + us);
-        self.streams.iter_mut().for_each(|it| it.call.exchange(&mut self.world));
+        self.streams.iter_mut().for_each(|it| it.exchange(&mut self.world));
         self.check_events();
     }
 
@@ -272,20 +308,42 @@ impl Run {
             true => call.send(&mut self.world, &create(0), false),
             false => call.send(&mut self.world, &LeaderRequest { name: "p".into() }, true),
         }
-        self.streams.push(Stream { call, is_watch, applied: self.applied(member) });
+        let (applied, opened_us) = (self.applied(member), self.world.now_us);
+        let (read, begun) = (Some(begin_read(&mut self.world, member)), u64::MAX);
+        let was_cut_off = false;
+        self.streams.push(Stream { call, is_watch, applied, opened_us, read, begun, was_cut_off });
+    }
+
+    /// Takes the role of `u` away and returns it, so that a member that lags applies both changes at once.
+    fn interrupt_permission(&mut self) {
+        let (name, role) = ("u".to_owned(), "u".to_owned());
+        self.as_root("Auth/UserRevokeRole", &pb::AuthUserRevokeRoleRequest { name, role });
+        self.as_root("KV/Put", &put(KEY, 0));
+        let (user, role) = ("u".to_owned(), "u".to_owned());
+        self.as_root("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user, role });
     }
 
     fn reads(&self, index: u64) -> bool {
-        self.world.committed_history.users_at(index).permits("u", Type::Read, KEY.as_bytes())
+        let users = self.world.committed_history.visible_users_at(index);
+        users.permits("u", Type::Read, KEY.as_bytes())
     }
 
-    /// Each event needs the permission at some time after it. A member may apply a revocation and a new grant at once.
+    /// The first state without the permission that the stream's member has had since the stream has begun.
+    fn loss(&self, stream: &Stream) -> Option<u64> {
+        let process = self.world.members[&stream.call.member].process.as_ref().expect("it runs");
+        let is_skipped = |index: &u64| process.skipped.iter().any(|it| it.contains(index));
+        let mut later = stream.begun..=self.applied(stream.call.member);
+        later.find(|it| !self.reads(*it) && !is_skipped(it))
+    }
+
+    /// No event follows a loss. Each one needs the permission at some time after it, also before the stream has begun.
     fn check_events(&mut self) {
         let history = &self.world.committed_history;
         for stream in &self.streams {
             let Some(revision) = stream.received().0.pop() else { continue };
-            let is_permitted =
-                (history.first_with(revision)..=history.committed()).any(|it| self.reads(it));
+            let index = history.first_with(revision);
+            let is_permitted = (index..=history.committed()).any(|it| self.reads(it))
+                && self.loss(stream).is_none_or(|loss| index < loss);
             self.world.require_that(
                 is_permitted,
                 format_args!("revision {revision} reaches a user without permission"),
@@ -298,7 +356,12 @@ impl Run {
         self.world.is_healed = true;
         let is_behind =
             |run: &Run, id: u64| run.applied(id) < run.world.committed_history.committed();
-        while self.world.member_ids().into_iter().any(|id| is_behind(self, id)) {
+        // An Observe call is not permitted or refused before its member can read.
+        let has_new_observer =
+            |run: &Run| run.streams.iter().any(|it| !it.is_watch && it.read.is_some());
+        while self.world.member_ids().into_iter().any(|id| is_behind(self, id))
+            || has_new_observer(self)
+        {
             self.wait(100_000);
         }
         self.wait(1_000_000);
@@ -306,14 +369,30 @@ impl Run {
         let last = history.committed();
         for stream in &self.streams {
             let is_denied = stream.received().1;
-            let since = |index: u64| history.users_at(index).users.get("u").map(|it| it.since);
-            let is_always =
-                (stream.applied..=last).all(|it| self.reads(it) && since(it) == since(last));
             let has_ended = is_denied || stream.call.outcome.is_some();
-            self.world
-                .require_that(has_ended || self.reads(last), "a stream outlives its permission");
+            let has_lost = self.loss(stream).is_some() || !self.reads(last);
+            self.world.require_that(
+                has_ended || !has_lost,
+                format_args!(
+                    "a stream at member {} from index {}..={} outlives its permission at {:?}",
+                    stream.call.member,
+                    stream.call.floor,
+                    stream.begun,
+                    self.loss(stream)
+                ),
+            );
+            // As in etcd, a member refuses a new watch by its own state.
+            let may_be_stale = stream.is_refused() || stream.was_cut_off;
+            let reads_from = |first: u64| (first..=last).all(|it| self.reads(it));
+            let is_always =
+                reads_from(if may_be_stale { stream.applied } else { stream.call.floor });
             self.world.require_that(!(is_denied && is_always), "a permitted stream is denied");
-            counts.push(if is_denied { "streams denied" } else { "streams not denied" });
+            counts.push(match (is_denied, has_ended) {
+                (true, _) if has_lost && self.reads(last) => "streams denied before a return",
+                (true, _) => "streams denied",
+                (false, false) if !reads_from(stream.applied) => "streams younger than a loss",
+                (false, _) => "streams not denied",
+            });
         }
         counts.into_iter().for_each(|it| self.world.count(it));
         self.streams.retain(|it| !it.received().1 && it.call.outcome.is_none());
@@ -364,7 +443,7 @@ fn lagging_members_keep_the_guarantees_that_etcd_breaks() {
                 run.world.inflict(fault);
             }
             let lease = run.random.pick(&[0, LEASE]);
-            match run.random.weighted(&[8, 3, 3, 3, 2, 1, 4]) {
+            match run.random.weighted(&[8, 3, 3, 3, 2, 1, 2, 4]) {
                 0 => run.change_users(),
                 1 => _ = run.call("u", "KV/Put", &put(KEY, 0)),
                 2 => _ = run.as_root("KV/Put", &put(KEY, lease)),
@@ -374,6 +453,10 @@ fn lagging_members_keep_the_guarantees_that_etcd_breaks() {
                 }
                 4 => run.read(),
                 5 => run.keep_what_is_deleted(),
+                6 => {
+                    run.interrupt_permission();
+                    run.open_stream();
+                }
                 _ => run.open_stream(),
             }
             if step % 20 == 0 {
@@ -385,8 +468,14 @@ fn lagging_members_keep_the_guarantees_that_etcd_breaks() {
         run.check_progress();
         counts.extend(run.world.counts.into_keys());
     }
-    for wanted in ["renewals permitted", "renewals denied", "streams denied", "streams not denied"]
-    {
+    for wanted in [
+        "renewals permitted",
+        "renewals denied",
+        "streams denied",
+        "streams denied before a return",
+        "streams not denied",
+        "streams younger than a loss",
+    ] {
         assert!(counts.contains(wanted), "no {wanted}");
     }
 }

@@ -72,6 +72,8 @@ pub struct Process {
     pub is_open: bool,
     /// Whether the member has installed a Raft snapshot since its state was last compared with the reference model.
     pub is_state_replaced: bool,
+    /// The log indexes that Raft snapshots have skipped.
+    pub skipped: Vec<std::ops::Range<u64>>,
     pub inbox: VecDeque<Input>,
     /// The next write to the Raft log, which starts as soon as the write in flight completes.
     pub write_ahead: Option<(wal::OpId, wal::Op)>,
@@ -422,6 +424,7 @@ impl Member {
             served: BTreeMap::new(),
             is_open: false,
             is_state_replaced: false,
+            skipped: Vec::new(),
             inbox: VecDeque::new(),
             write_ahead: None,
             turn_at_us: None,

@@ -8,8 +8,6 @@ use ringd::proto::authpb::permission::Type;
 
 #[derive(Clone)]
 pub struct User {
-    /// The log index that has added it. A later user of the same name is another person.
-    pub since: u64,
     roles: BTreeSet<String>,
 }
 
@@ -24,8 +22,8 @@ pub struct Users {
 }
 
 impl Users {
-    /// Applies the request of an administrator at log index `index`.
-    pub fn apply(&mut self, request: &Request, index: u64) {
+    /// Applies the request of an administrator.
+    pub fn apply(&mut self, request: &Request) {
         let has_changed = match request {
             Request::Enable(_) => {
                 self.is_enabled |=
@@ -33,7 +31,7 @@ impl Users {
                 false
             }
             Request::UserAdd(add) if !self.users.contains_key(&add.name) => {
-                let user = User { since: index, roles: BTreeSet::new() };
+                let user = User { roles: BTreeSet::new() };
                 self.users.insert(add.name.clone(), user).is_none()
             }
             Request::RoleAdd(add) if !self.roles.contains_key(&add.name) => {

@@ -40,10 +40,7 @@ impl Node {
             let is_later = dated_to.is_some_and(|last| entry.index > last);
             // A backup must not end between a revocation and its grant.
             let is_enough = is_enough && !self.applier.auth.is_replacing();
-            if is_enough
-                || (applied > 0 && (is_later || envelope::is_compaction(&entry.data)))
-                || self.waits_for_streams(&entry, now_ms)
-            {
+            if is_enough || (applied > 0 && (is_later || envelope::is_compaction(&entry.data))) {
                 self.requests.committed.push_front(entry);
                 break;
             }

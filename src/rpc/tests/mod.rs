@@ -18,6 +18,7 @@ mod fuzz;
 mod gateway;
 mod greedy_streams;
 mod lagging_renewals;
+mod lagging_watches;
 mod large;
 mod leaders;
 mod lock_election;

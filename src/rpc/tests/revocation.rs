@@ -261,24 +261,71 @@ fn further_permission_delays_no_event() {
 }
 
 #[test]
-fn series_of_revocations_and_grants_holds_up_later_entries_only_briefly() {
+fn series_of_revocations_and_grants_holds_up_no_entry_and_hides_no_loss() {
     let mut world = World::new();
-    let stream = world.watch(&vec!["b"; 20_000]);
+    world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "c", "d"));
+    let stream = world.watch(&[vec!["b"; 20_000], vec!["c"]].concat());
     let node = world.fixture.server.node_mut();
     let root = Identity { user: "root".to_owned(), revision: u64::MAX };
-    let (role, key, range_end) = ("u".to_owned(), "a".into(), "b".into());
-    let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end }.encode_to_vec();
-    let again = grant(Type::Read, "a", "b").encode_to_vec();
-    for _ in 0..100 {
-        node.propose_for(Some(&root), RoleRevokePermission as u32, &revoke).unwrap();
+    // Only one pair in the middle concerns a watcher.
+    for (key, end) in [vec![("a", "b"); 80], vec![("c", "d")], vec![("a", "b"); 19]].concat() {
+        let (role, again) = ("u".to_owned(), grant(Type::Read, key, end).encode_to_vec());
+        let revoke =
+            pb::AuthRoleRevokePermissionRequest { role, key: key.into(), range_end: end.into() };
+        node.propose_for(Some(&root), RoleRevokePermission as u32, &revoke.encode_to_vec())
+            .unwrap();
         node.propose_for(Some(&root), RoleGrantPermission as u32, &again).unwrap();
     }
     let applied = |world: &World| world.fixture.server.node().applier.auth.revision();
     let last = applied(&world) + 200;
-    (0..50).for_each(|_| world.fixture.settle());
+    (0..2).for_each(|_| world.fixture.settle());
     assert!(applied(&world) >= last, "{} of {last}", applied(&world));
+    put_behind(&mut world, &["c"]);
     world.settle();
-    assert!(world.watched(stream)[1].is_empty());
+    assert_eq!(world.watched(stream), [vec![], vec![20_000]]);
+}
+
+#[test]
+fn watcher_ends_if_its_user_loses_the_root_role_for_a_moment() {
+    let mut world = World::new();
+    let (name, role) = ("u".to_owned(), "root".to_owned());
+    let again = pb::AuthUserGrantRoleRequest { user: name.clone(), role: role.clone() };
+    world.ok("Auth/UserGrantRole", &again);
+    let stream = world.watch(&["a", "secret"]);
+    world.send("Auth/UserRevokeRole", &pb::AuthUserRevokeRoleRequest { name, role });
+    world.send("Auth/UserGrantRole", &again);
+    put_behind(&mut world, &["a", "secret"]);
+    assert_eq!(world.watched(stream), [[0], [1]]);
+}
+
+#[test]
+fn watcher_ends_if_its_permission_is_granted_only_after_authentication_is_enabled() {
+    let mut world = World::new();
+    let stream = world.watch(&["a"]);
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.watch_on(stream, &["early", "late"]);
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    let [early, late] = ["early", "late"].map(|key| grant(Type::Read, key, "").encode_to_vec());
+    let enable = (crate::auth::Kind::Enable, Vec::new());
+    for (kind, request) in [(RoleGrantPermission, early), enable, (RoleGrantPermission, late)] {
+        world.fixture.server.node_mut().propose_for(Some(&root), kind as u32, &request).unwrap();
+    }
+    put_behind(&mut world, &["a", "early", "late"]);
+    assert_eq!(world.watched(stream), [vec![0, 1], vec![2]]);
+}
+
+#[test]
+fn user_with_a_certificate_keeps_a_watcher_that_is_younger_than_its_replacement() {
+    let mut world = World::new();
+    world.fixture.server.secured(world.user.id, Some("u"));
+    let stream = world.user.open(&mut world.fixture, "/etcdserverpb.Watch/Watch", &[]);
+    world.watch_on(stream, &["a"]);
+    world.replace_user();
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.watch_on(stream, &["b"]);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["a", "b"]);
+    assert_eq!(world.watched(stream), [[1], [0]]);
 }
 
 #[test]

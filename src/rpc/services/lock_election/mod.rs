@@ -92,8 +92,8 @@ pub struct LockCall {
     header: Header,
     watcher: Option<WatcherSlot>,
     has_waited: bool,
-    /// For an Observe call that has passed its first permission check.
-    access: Option<Access>,
+    /// For an Observe call that has passed its first permission check, with the applied index at that time.
+    access: Option<(Access, u64)>,
     /// The memory of its names and values. The request, the prefix, the key and the watcher each have the name.
     pub bytes: usize,
 }
@@ -647,15 +647,16 @@ impl Core {
         let Some(Call::LockOrElection(call)) = connection.calls.get_mut(&stream) else {
             return true;
         };
-        let Some(access) =
-            call.access.as_mut().filter(|it| !it.is_current(&self.node.applier.auth))
+        let Some((access, index)) =
+            call.access.as_mut().filter(|it| !it.0.is_current(&self.node.applier.auth))
         else {
             return true;
         };
         self.identify_access(access, credentials);
-        let end = search::below(&call.prefix).range_end;
+        let (auth, end) = (&self.node.applier.auth, search::below(&call.prefix).range_end);
+        access.mark_checked(auth);
         let (is_permitted, caller) =
-            (access.reads(&self.node.applier.auth, &call.prefix, &end), call.caller);
+            (access.has_read_since(auth, *index, (&call.prefix, &end)), call.caller);
         if !is_permitted {
             self.end_observing(connections, caller, Err(error::PERMISSION_DENIED));
         }

@@ -28,7 +28,7 @@ use crate::mvcc::watch::{
     Backlog, KeyRange, LongEvents, NewWatcher, Owner, Recipient, Sink, WatchHub, WatcherSlot,
     watch_key,
 };
-use crate::node::PageWait;
+use crate::node::{PageWait, StreamStart};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -95,6 +95,8 @@ struct Watching {
     slot: Option<WatcherSlot>,
     progress_notify: bool,
     bytes: u32,
+    /// `None` if the stream has no credentials.
+    start: Option<Rc<StreamStart>>,
 }
 
 impl WatchCall {
@@ -364,10 +366,12 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
-        // Renewing the access would skip a pending check of the earlier watchers.
-        let has_none = || call.watchers.values().all(|it| it.slot.is_none());
-        if call.is_checked(&self.node.applier.auth) || has_none() {
-            call.access.renew(self.granted_access(credentials));
+        self.identify_access(&mut call.access, credentials);
+        // The earlier watchers may still need a check.
+        if call.is_checked(&self.node.applier.auth)
+            || call.watchers.values().all(|it| it.slot.is_none())
+        {
+            call.access.mark_checked(&self.node.applier.auth);
         }
         if call.watchers.is_empty() {
             self.watch.revocations.streams.insert(stream);
@@ -388,8 +392,9 @@ impl Core {
         let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
         self.watch.hub.set_owner(slot, Owner { user, connection });
+        let start = credentials.may_name_user().then(|| self.node.stream_start());
         let watching =
-            Watching { slot: Some(slot), progress_notify: create.progress_notify, bytes };
+            Watching { slot: Some(slot), progress_notify: create.progress_notify, bytes, start };
         call.bytes += bytes as usize;
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.
@@ -404,9 +409,8 @@ impl Core {
     ) -> Result<(), Corruption> {
         self.cancel_ended_watchers(CANCELS_PER_TURN);
         self.needs_turn |= self.revoke_streams(connections);
-        let is_checked = self.watch.revocations.is_done(self.auth_revision());
-        self.watch.hub.has_unchecked_streams = !is_checked;
-        self.node.applier.auth.has_unchecked_loss &= !is_checked;
+        self.watch.hub.has_unchecked_streams =
+            !self.watch.revocations.is_done(&self.node.applier.auth);
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =
