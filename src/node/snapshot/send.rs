@@ -22,6 +22,9 @@ use crate::raft::{LogIndex, LogPosition, NodeId, SnapshotMeta, Term};
 use crate::store::{Corruption, Store};
 use crate::version;
 
+/// The longest wait of a new snapshot for the second entry of a grant.
+const GRANT_WAIT_HEARTBEATS: u64 = 5;
+
 struct Transfer {
     to: NodeId,
     number: u64,
@@ -102,6 +105,8 @@ pub struct Outgoing {
     transfers: Vec<Transfer>,
     /// Members that need a snapshot, and wait because `SNAPSHOTS_SENT_MAX` transfers are already running.
     waiting: VecDeque<NodeId>,
+    /// The time since which they wait for the second entry of a grant.
+    awaits_grant_ms: Option<u64>,
     last_number: u64,
     /// The number of the last transfer that each member has asked for and got. A request is served only once.
     served: BTreeMap<NodeId, u64>,
@@ -229,9 +234,21 @@ impl Node {
         Ok(())
     }
 
+    /// A snapshot from between the two entries of a grant would end the receiver's watches. The wait for the second one is
+    /// short, because its commit may need the receiver.
+    fn snapshots_await_grant(&mut self) -> bool {
+        let outgoing = &mut self.snapshots.outgoing;
+        let is_between = !outgoing.waiting.is_empty() && self.applier.auth.is_replacing();
+        outgoing.awaits_grant_ms =
+            is_between.then(|| outgoing.awaits_grant_ms.unwrap_or(self.now_ms));
+        let wait_ms = GRANT_WAIT_HEARTBEATS * self.options.heartbeat_ms;
+        outgoing.awaits_grant_ms.is_some_and(|since_ms| self.now_ms < since_ms + wait_ms)
+    }
+
     /// Starts queued transfers, and sends at most one chunk of each running transfer.
     fn send_chunks(&mut self) -> Result<(), Corruption> {
         while self.snapshots.outgoing.transfers.len() < SNAPSHOTS_SENT_MAX
+            && !self.snapshots_await_grant()
             && let Some(to) = self.snapshots.outgoing.waiting.pop_front()
         {
             self.begin_snapshot(to, None);

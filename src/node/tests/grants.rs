@@ -211,6 +211,22 @@ fn costly_revocation_is_applied_in_one_batch_with_its_grant() {
 }
 
 #[test]
+fn snapshot_waits_briefly_for_the_second_entry_of_a_grant() {
+    let mut net = with_role();
+    let (leader, given) = (net.leader(), permission(Type::Read, "p", ""));
+    propose(&mut net, leader, &given);
+    net.change(leader, Change::Add(newcomer(9, true))).unwrap();
+    net.node(leader).append_revocation_alone("r", given);
+    net.until("the first entry", |net| net.node(leader).applier.auth.is_replacing());
+    net.join(9);
+    net.until("a request", |net| net.node(leader).raft().pending_snapshot(NodeId(9)).is_some());
+    for (ms, has_snapshot) in [(400, false), (1_000, true)] {
+        net.run(ms);
+        assert_eq!(net.node(9).applier.applied_index() > 0, has_snapshot);
+    }
+}
+
+#[test]
 fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
     let mut net = with_role();
     let (leader, last) = (net.leader(), fill_role(&mut net, &KEYS[1..]));
