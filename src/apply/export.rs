@@ -56,6 +56,8 @@ pub struct Export {
     /// Whether the cluster has enabled lease checkpoints (stored remaining TTLs). If not, any stored checkpoint was
     /// imported from etcd and is stale, so the export omits it.
     has_checkpoints: bool,
+    /// The name and the record of a role that is exported in place of the stored one.
+    role: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 /// The cluster version and the downgrade target to record in the exported etcd backend.
@@ -85,7 +87,13 @@ impl Export {
             at: Position::Before(0),
             is_first_scan: true,
             has_checkpoints: applier.level >= crate::version::LEASE_CHECKPOINTS,
+            role: None,
         }
+    }
+
+    /// Starts an export that no log will continue. Between the two entries of a grant, it has the role from before them.
+    pub(crate) fn begin_without_log(applier: &mut Applier, versions: Versions) -> Export {
+        Export { role: applier.auth.replaced_role(), ..Export::begin(applier, versions) }
     }
 
     fn cluster(&self) -> Entries {
@@ -197,7 +205,14 @@ impl Export {
         let mut entries: Entries = match bucket {
             "alarm" => alarms(view)?,
             "auth" => auth_state(view)?,
-            "authRoles" => named(view, auth::ROLE)?,
+            "authRoles" => {
+                let mut roles = named(view, auth::ROLE)?;
+                if let Some(role) = &self.role {
+                    roles.retain(|(name, _)| *name != role.0);
+                    roles.push(role.clone());
+                }
+                roles
+            }
             "authUsers" => named(view, auth::USER)?,
             "cluster" => self.cluster(),
             "members" => state::members(view)?

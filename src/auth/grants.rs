@@ -99,16 +99,17 @@ impl Auth {
         &mut self,
         request: &AuthRoleRevokePermissionRequest,
     ) -> Result<(), AuthError> {
+        let former = self.roles.get(&request.role).cloned().unwrap_or_default();
         self.remove_permission(request)?;
         self.commit();
-        self.replacing = Some(request.role.clone());
+        self.replacing = Some((request.role.clone(), former));
         Ok(())
     }
 
     /// Must follow the grant, and precede any other request in the log. A change of the leader may have dropped the grant.
     #[inline]
     pub(crate) fn end_replacement(&mut self) {
-        if let Some(role) = self.replacing.take() {
+        if let Some((role, _)) = self.replacing.take() {
             self.refresh_holders(&role);
         }
     }
@@ -121,6 +122,11 @@ impl Auth {
     #[inline]
     pub(crate) fn is_replacing(&self) -> bool {
         self.replacing.is_some()
+    }
+
+    /// The name and the record of a role whose stored record lacks a permission that is still in effect.
+    pub(crate) fn replaced_role(&self) -> Option<(Vec<u8>, Vec<u8>)> {
+        self.replacing.as_ref().map(|(name, role)| (name.clone().into(), role.encode_to_vec()))
     }
 
     fn remove_permission(

@@ -113,8 +113,9 @@ pub struct Auth {
     records: Vec<Record>,
     /// The users and permissions that changes have visited.
     visited: u64,
-    /// The role whose permission the last entry has revoked for a grant. Its users keep their rights until the grant or another entry.
-    replacing: Option<String>,
+    /// The former state of the role whose permission the last entry has revoked for a grant. Its users keep their rights until
+    /// the grant or another entry.
+    replacing: Option<(String, authpb::Role)>,
     pub(crate) losses: Losses,
 }
 

@@ -329,6 +329,25 @@ fn user_with_a_certificate_keeps_a_watcher_that_is_younger_than_its_replacement(
 }
 
 #[test]
+fn backup_that_begins_between_the_two_entries_of_a_grant_has_the_permission() {
+    let mut world = World::new();
+    let given = grant(Type::Read, "a", "b").perm.unwrap();
+    world.fixture.server.node_mut().append_revocation_alone("u", given.clone());
+    world.settle();
+    let stream = world.send("Maintenance/Snapshot", &pb::SnapshotRequest {});
+    world.root.grant(&mut world.fixture, stream, 1 << 20);
+    (0..10).for_each(|_| world.settle());
+    let parts = world.root.answers[&stream].messages::<pb::SnapshotResponse>();
+    let bytes = Vec::from_iter(parts.iter().flat_map(|it| &it.blob).copied());
+    let file = crate::bbolt::read::File::open(&bytes).unwrap();
+    let mut roles = file.bucket(b"authRoles").unwrap().unwrap();
+    let role = std::iter::from_fn(|| roles.next().unwrap()).find(|it| it.key == b"u").unwrap();
+    assert!(
+        crate::proto::authpb::Role::decode(role.value).unwrap().key_permission.contains(&given)
+    );
+}
+
+#[test]
 fn watcher_is_cancelled_while_a_large_response_is_unread_and_its_end_follows_that() {
     let mut world = World::new();
     for number in 0..40 {

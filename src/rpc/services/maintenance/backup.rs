@@ -80,7 +80,7 @@ impl Core {
             downgrade: self.node.applier.downgrade.clone(),
         };
         let backup = Backup {
-            export: Export::begin(&mut self.node.applier, versions),
+            export: Export::begin_without_log(&mut self.node.applier, versions),
             stage: Stage::Planning(Box::default()),
             hash: Sha256::new(),
             version: self.cluster_version().to_owned(),
