@@ -153,7 +153,6 @@ impl Applier {
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
         let before = self.auth.visited();
-        self.auth.losses.index = self.applied_index;
         let result = match request {
             auth::Request::RoleRevokePermission(revoke) if envelope::precedes_grant(entry) => {
                 self.auth.begin_replacement(revoke).map(|()| Vec::new())

@@ -112,7 +112,7 @@ impl Auth {
         }
         // Unlike `disable`, this leaves the auth revision unchanged, as in etcd.
         self.set_enabled(true);
-        self.losses.add_for_all();
+        self.note_enabled();
         tracing::info!("enabled authentication");
         Ok(())
     }
@@ -122,7 +122,6 @@ impl Auth {
             return;
         }
         self.set_enabled(false);
-        self.losses.disabled_index = self.losses.index;
         self.commit();
         tracing::info!("disabled authentication");
     }
@@ -198,9 +197,9 @@ impl Auth {
             tracing::error!(user_name = request.name, "cannot delete 'root' user");
             return Err(AuthError::InvalidManagement);
         }
-        self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
+        let user = self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
         if self.is_enabled {
-            self.losses.add(&request.name);
+            self.losses.note(&request.name, user.readable(), &[]);
         }
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });

@@ -1,123 +1,117 @@
-//! The rights to read that users have lost since the server last checked its open streams. None of this is replicated.
+//! The rights to read that users have lost since the server last checked all open streams. None of this is replicated.
 //!
-//! That check takes several event-loop iterations, and a right may return meanwhile. So from a user's loss until the end of
-//! the check, each range that it gains is noted with its log index. A stream that is older than that index has lost its right.
+//! That check takes several event-loop iterations, and a right may return meanwhile. So the lost ranges are kept until its end.
+//! Losses are numbered from 1, and a stream remembers their count at its beginning.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 
-use super::permissions::{Interval, difference};
+use super::permissions::{ALL_KEYS, Interval, difference};
 
 #[derive(Default)]
 pub(crate) struct Losses {
-    /// The log index of the entry that is being applied.
-    pub index: u64,
-    /// The number of losses so far. It also numbers them.
     count: u64,
-    /// The number of the last loss that was `auth enable`, until it is checked. It concerns all users.
-    of_all: Option<u64>,
-    users: BTreeMap<String, Unchecked>,
-    /// The log index of the last `auth disable`.
-    pub(super) disabled_index: u64,
+    /// All streams have been checked for this many.
+    checked: u64,
+    /// The number of the last `auth enable`. While that is unchecked, each name that is not in `users` has lost all keys with it.
+    enabled: u64,
+    users: BTreeMap<String, Lost>,
 }
 
+/// Disjoint ranges by their start, each with its end and the number of its last loss.
 #[derive(Default)]
-struct Unchecked {
-    /// The number of the user's last loss.
-    last: u64,
-    /// Disjoint ranges by their start, each with its end and the log index at which it was last gained.
-    gains: BTreeMap<Bytes, (Option<Bytes>, u64)>,
-}
-
-/// The beginning of a check: the number of losses, and the applied index.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Mark {
-    pub count: u64,
-    pub index: u64,
-}
+struct Lost(BTreeMap<Bytes, (Option<Bytes>, u64)>);
 
 impl Losses {
-    #[inline]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Whether `user` has lost nothing after the first `count` losses. A stream without a user has the name "".
     #[inline]
-    pub fn has_none_after(&self, user: &str, count: u64) -> bool {
-        count == self.count
-            || (self.of_all.is_none_or(|last| last <= count)
-                && self.users.get(user).is_none_or(|it| it.last <= count))
+    pub fn has_unchecked(&self) -> bool {
+        self.checked < self.count
     }
 
-    /// Forgets the losses and gains up to `checked`, for which all streams have been checked.
-    pub fn forget(&mut self, checked: Mark) {
-        self.of_all.take_if(|last| *last <= checked.count);
-        self.users.retain(|_, user| {
-            user.gains.retain(|_, (_, index)| *index > checked.index);
-            user.last > checked.count || self.of_all.is_some()
+    /// Whether an unchecked `auth enable` follows the first `since` losses.
+    pub fn has_enabled(&self, since: u64) -> bool {
+        self.enabled > since.max(self.checked)
+    }
+
+    /// Whether `user` may have an unchecked loss.
+    pub fn concerns(&self, user: &str) -> bool {
+        self.has_enabled(0) || self.users.contains_key(user)
+    }
+
+    /// Forgets the first `checked` losses, for which all streams have been checked.
+    pub fn forget(&mut self, checked: u64) {
+        self.checked = checked;
+        let keeps_names = self.has_enabled(0);
+        self.users.retain(|_, Lost(ranges)| {
+            ranges.retain(|_, (_, number)| *number > checked);
+            keeps_names || !ranges.is_empty()
         });
     }
 
-    pub(super) fn add_for_all(&mut self) {
-        self.count += 1;
-        self.of_all = Some(self.count);
+    /// Notes that `user`, who could read `before`, can now read `after`.
+    pub(super) fn note(&mut self, user: &str, before: &[Interval], after: &[Interval]) {
+        let ranges = difference(before, after);
+        if !ranges.is_empty() {
+            let mut lost = self.take(user);
+            self.count += 1;
+            ranges.into_iter().for_each(|range| lost.add(range, self.count));
+            self.users.insert(user.to_owned(), lost);
+        }
     }
 
-    /// Notes that `user`, who could read `before`, can now read `after`. Without authentication, nobody loses anything.
-    pub(super) fn note(
+    /// Notes that authentication is enabled. `users` are all users, each with the ranges that it may read.
+    pub(super) fn note_enabled<'u>(
         &mut self,
-        user: &str,
-        (before, after): (&[Interval], &[Interval]),
-        is_enabled: bool,
+        users: impl Iterator<Item = (&'u str, &'u [Interval])>,
     ) {
-        if is_enabled && !difference(before, after).is_empty() {
-            self.add(user);
-        }
-        if self.of_all.is_some() || self.users.contains_key(user) {
-            for gain in difference(after, before) {
-                self.users.entry(user.to_owned()).or_default().add_gain(gain, self.index);
-            }
-        }
+        let number = self.count + 1;
+        let users = users.map(|(name, readable)| {
+            let mut lost = self.take(name);
+            difference(&ALL_KEYS, readable).into_iter().for_each(|range| lost.add(range, number));
+            (name.to_owned(), lost)
+        });
+        (self.users, self.count, self.enabled) = (users.collect(), number, number);
     }
 
-    pub(super) fn add(&mut self, user: &str) {
-        self.count += 1;
-        self.users.entry(user.to_owned()).or_default().last = self.count;
+    fn take(&mut self, user: &str) -> Lost {
+        self.users.remove(user).unwrap_or_else(|| {
+            let all = self.has_enabled(0).then_some((Bytes::new(), (None, self.enabled)));
+            Lost(all.into_iter().collect())
+        })
     }
 
-    /// Whether `user` has gained a key of `range` after the log index `index`, as far as that is noted.
-    pub(super) fn has_gained(&self, user: &str, range: impl Fn() -> Interval, index: u64) -> bool {
-        let Some(Unchecked { gains, .. }) = self.users.get(user).filter(|it| !it.gains.is_empty())
-        else {
-            return false;
-        };
+    /// Whether `user` has an unchecked loss of a key in `range` that follows the first `since` losses.
+    pub(super) fn has_lost(&self, user: &str, range: impl Fn() -> Interval, since: u64) -> bool {
+        let Some(Lost(ranges)) = self.users.get(user) else { return self.has_enabled(since) };
         let (start, end) = range();
-        let below = gains.range::<Bytes, _>((Unbounded, end.as_ref().map_or(Unbounded, Excluded)));
-        let overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, &start));
-        overlapping.map(|(_, (_, gained))| *gained).any(|gained| gained > index)
+        let below = ranges.range::<Bytes, _>((Unbounded, end.as_ref().map_or(Unbounded, Excluded)));
+        let mut overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, &start));
+        overlapping.any(|(_, (_, number))| *number > since)
     }
 }
 
-impl Unchecked {
-    fn add_gain(&mut self, (start, end): Interval, index: u64) {
+impl Lost {
+    fn add(&mut self, (start, end): Interval, number: u64) {
         self.split_at(&start);
         end.iter().for_each(|end| self.split_at(end));
-        let covered = (Included(&start), end.as_ref().map_or(Unbounded, Excluded));
-        let covered = Vec::from_iter(self.gains.range::<Bytes, _>(covered).map(|it| it.0.clone()));
-        covered.iter().for_each(|start| _ = self.gains.remove(start));
-        self.gains.insert(start, (end, index));
+        let covered = (Included(start.clone()), end.clone().map_or(Unbounded, Excluded));
+        self.0.extract_if(covered, |_, _| true).for_each(drop);
+        self.0.insert(start, (end, number));
     }
 
     /// Splits the range that has `key` in its middle.
     fn split_at(&mut self, key: &Bytes) {
-        if let Some((_, (end, index))) = self.gains.range_mut::<Bytes, _>(..key).next_back()
+        if let Some((_, (end, number))) = self.0.range_mut::<Bytes, _>(..key).next_back()
             && ends_after(end, key)
         {
-            let rest = (end.replace(key.clone()), *index);
-            self.gains.insert(key.clone(), rest);
+            let rest = (end.replace(key.clone()), *number);
+            self.0.insert(key.clone(), rest);
         }
     }
 }
@@ -147,28 +141,37 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gains_show_whether_a_range_was_readable_at_all_times(
-            states in prop::collection::vec(0..1u8 << KEYS, 1..8),
+        fn losses_show_whether_a_range_was_readable_at_all_times(
+            // Whether authentication is enabled, and the keys that the user may read if it exists.
+            states in prop::collection::vec((any::<bool>(), prop::option::of(0..1u8 << KEYS)), 1..8),
+            checked in 0..8_usize,
         ) {
-            let mut losses = Losses::default();
-            for (at, pair) in states.windows(2).enumerate() {
-                losses.index = at as u64 + 1;
-                losses.note("u", (&ranges(pair[0]), &ranges(pair[1])), true);
+            let (mut losses, mut counts) = (Losses::default(), vec![0]);
+            for [(was_enabled, before), (is_enabled, after)] in states.array_windows() {
+                let [before, now] = [before, after].map(|it| ranges(it.unwrap_or(0)));
+                match (was_enabled, is_enabled) {
+                    (true, true) => losses.note("u", &before, &now),
+                    (false, true) => losses.note_enabled(after.map(|_| ("u", &now[..])).into_iter()),
+                    (_, false) => {}
+                }
+                counts.push(losses.count());
             }
-            let has_lost = states.windows(2).any(|pair| pair[0] & !pair[1] != 0);
-            prop_assert_eq!(losses.has_none_after("u", 0), !has_lost);
-            prop_assert!(losses.has_none_after("v", 0));
+            let checked = checked.min(states.len() - 1);
+            losses.forget(counts[checked]);
             for (from, to) in (0..KEYS).flat_map(|from| (from + 1..=KEYS).map(move |to| (from, to))) {
-                let reads = |state: &u8| (from..to).all(|key| state >> key & 1 == 1);
-                // A stream begins with its permission, and is checked against the present one too.
-                for began in (0..states.len()).filter(|it| reads(&states[*it])) {
-                    let goes_on = states.last().is_some_and(reads)
-                        && !losses.has_gained("u", || range(from, to), began as u64);
-                    prop_assert_eq!(goes_on, states[began..].iter().all(reads));
+                let reads = |(is_enabled, keys): &(bool, Option<u8>)| {
+                    !is_enabled || (from..to).all(|key| keys.unwrap_or(0) >> key & 1 == 1)
+                };
+                // A stream begins with its permission, and has survived the check.
+                let is_open = |began: &usize| states[*began..=checked.max(*began)].iter().all(reads);
+                for began in (0..states.len()).filter(is_open) {
+                    let has_lost = losses.has_lost("u", || range(from, to), counts[began]);
+                    prop_assert_eq!(has_lost, !states[began..].iter().all(reads));
+                    prop_assert!(!has_lost || (losses.has_unchecked() && losses.concerns("u")));
                 }
             }
-            losses.forget(Mark { count: losses.count(), index: losses.index });
-            prop_assert!(losses.users.is_empty());
+            losses.forget(losses.count());
+            prop_assert!(losses.users.is_empty() && !losses.concerns("u"));
         }
     }
 }

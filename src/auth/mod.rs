@@ -166,7 +166,6 @@ impl Auth {
     /// the tokens of users who have since been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
         (self.tokens, self.losses) = (former.tokens, former.losses);
-        let is_enforced = former.is_enabled && self.is_enabled;
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         self.users.values_mut().for_each(|user| user.added = self.revision);
         for (name, then) in &former.users {
@@ -177,20 +176,17 @@ impl Auth {
                 self.tokens.drop_user(name);
             }
             // Another user of this name would have needed a deletion, an addition and a role.
-            match now.filter(|_| has_password || self.revision < former.revision + 3) {
-                Some(now) => now.added = then.added,
-                None if is_enforced => self.losses.add(name),
-                None => {}
+            let same = now.filter(|_| has_password || self.revision < former.revision + 3);
+            if former.is_enabled && self.is_enabled {
+                let readable = same.as_deref().map_or(&[][..], User::readable);
+                self.losses.note(name, then.readable(), readable);
+            }
+            if let Some(same) = same {
+                same.added = then.added;
             }
         }
-        for (name, now) in &self.users {
-            let then = former.users.get(name).map_or(&[][..], User::readable);
-            self.losses.note(name, (then, now.readable()), is_enforced);
-        }
-        match (former.is_enabled, self.is_enabled) {
-            (false, true) => self.losses.add_for_all(),
-            (true, false) => self.losses.disabled_index = self.losses.index,
-            _ => {}
+        if self.is_enabled && !former.is_enabled {
+            self.note_enabled();
         }
         self.tokens.set_enabled(self.is_enabled);
     }
@@ -249,24 +245,25 @@ impl Auth {
         }
     }
 
-    /// Whether `who` has had the right to read a range ever since the log index `index`, as far as that is unchecked. A later user
-    /// of the same name does not count, unless `who.revision` covers its addition.
-    pub(crate) fn has_read_since(
+    /// Whether `who` has lost the right to read a range after the first `since` losses, as far as that is unchecked.
+    pub(crate) fn has_lost(
         &self,
-        who: Option<&Identity>,
-        index: u64,
+        who: &Identity,
+        since: u64,
         (key, range_end): (&[u8], &[u8]),
     ) -> bool {
-        if !self.is_enabled && self.losses.disabled_index <= index {
-            return true;
-        }
-        let Some(who) = who else { return false };
-        let user = self.users.get(&who.user).filter(|user| user.added <= who.revision);
+        // Without authentication a deletion is no loss, but the rights of a later user of that name must not count.
+        let is_replaced = || self.users.get(&who.user).is_some_and(|it| it.added > who.revision);
         let range = || {
             permissions::interval(Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end))
         };
-        user.is_some_and(|it| it.was_root || it.permissions.permit(Right::Read, key, range_end))
-            && !self.losses.has_gained(&who.user, range, index)
+        (self.losses.has_enabled(since) && is_replaced())
+            || self.losses.has_lost(&who.user, range, since)
+    }
+
+    fn note_enabled(&mut self) {
+        let users = self.users.iter().map(|(name, user)| (name.as_str(), user.readable()));
+        self.losses.note_enabled(users.inspect(|(_, it)| self.visited += 1 + it.len() as u64));
     }
 
     /// Returns the end of the contiguous range starting at `key` on which `who` has `right`; `None` means unbounded.
@@ -340,8 +337,9 @@ impl Auth {
         let permissions = roles.flat_map(|role| &role.key_permission);
         let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
         let is_root = user.has_role(ROOT);
-        let readable = if is_root { &ALL_KEYS[..] } else { permissions.readable() };
-        self.losses.note(name, (user.readable(), readable), self.is_enabled);
+        if self.is_enabled && !is_root {
+            self.losses.note(name, user.readable(), permissions.readable());
+        }
         (user.permissions, user.was_root) = (permissions, is_root);
     }
 }

@@ -65,7 +65,6 @@ pub use requests::ids::ClockId;
 pub use requests::lease_requests::LeaseResponse;
 pub use requests::prefetch::{PageLoad, PageWait};
 pub use requests::proposals::ProposeError;
-pub(crate) use requests::stream_starts::StreamStart;
 pub use snapshot::{Arriving, ImportParams, SnapshotCounts, SnapshotOp, Transferred};
 pub(crate) use stopwatch::{Lap, Stopwatch};
 
@@ -364,9 +363,6 @@ impl Node {
         self.now_ms = self.now_ms.max(now_ms);
         self.cluster.first_turn_ms.get_or_insert(self.now_ms);
         self.tick(now_ms);
-        if self.has_new_stream_start() {
-            self.read();
-        }
         self.continue_failover();
         self.advance_raft();
         // These messages may announce a commit, and the process can stall after it has sent them.
@@ -464,7 +460,6 @@ impl Node {
             || self.compares_old_store()
             || self.is_sending()
             || self.has_read()
-            || self.has_new_stream_start()
         {
             return now_ms;
         }
@@ -500,7 +495,6 @@ impl Node {
         self.log_missing_majority();
         self.check_copies();
         self.check_strangers();
-        self.retry_stream_starts();
         self.settle_difference();
         self.compare_received_stores();
         self.recheck_damage();

@@ -160,11 +160,6 @@ impl Credentials {
         Credentials { token, by_gateway, common_name: None, token_bytes, client: None }
     }
 
-    /// Whether they could identify a user, now or once authentication is enabled.
-    pub fn may_name_user(&self) -> bool {
-        self.token.is_some() || self.common_name.is_some()
-    }
-
     pub fn is_nothing(&self) -> bool {
         self.token.is_none() && !self.by_gateway
     }
@@ -365,7 +360,11 @@ impl Core {
         Ok(Some(Identity { user: user.name().to_owned(), revision }))
     }
 
-    fn caller_of(&mut self, credentials: &Credentials) -> Result<Option<Identity>, RpcError> {
+    /// Like [`Core::identity`], but also while auth is disabled.
+    pub(super) fn caller_of(
+        &mut self,
+        credentials: &Credentials,
+    ) -> Result<Option<Identity>, RpcError> {
         let now_ms = self.now_ms;
         let unix_ms = self.unix_ms();
         let auth = &mut self.node.applier.auth;

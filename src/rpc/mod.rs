@@ -499,7 +499,6 @@ impl Server {
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
         }
-        deadline = deadline.min(core.watch.revocations.next_deadline_ms());
         deadline.min(core.watch.early.next_deadline_ms(now_ms))
     }
 

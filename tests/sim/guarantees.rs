@@ -2,7 +2,7 @@
 //! whose members often lag. The model alone decides what is right:
 //!
 //! - A watch or an Observe gets no event after its user has lost the permission, and ends, even if the permission
-//!   returns. Otherwise it goes on. It begins between its request and the end of a linearizable read that follows at once.
+//!   returns. Otherwise it goes on. A watch begins at its member's state, and an Observe with a linearizable read.
 //! - A list of leases and a transaction without operations reflect all that was committed before them. So does the
 //!   permission to renew a lease.
 //! - A put cannot keep the value or the lease of a key that its transaction has deleted.
@@ -10,6 +10,8 @@
 //! - A compacted watcher does not silence the progress of its stream.
 //!
 //! `model.rs` has the rules for sorted ranges, which all runs check.
+
+use std::ops::RangeInclusive;
 
 use prost::Message;
 use ringd::client::{Connection, Event, Outcome, Want};
@@ -34,8 +36,6 @@ const DENIED: &str = "etcdserver: permission denied";
 const KEY: &str = "p/1";
 const RANGES: [(&str, &str); 3] = [("p", ""), ("p", "q"), ("p/", "p0")];
 const LEASE: i64 = 1;
-/// A member that has confirmed no read for this long may judge a watch by its old state.
-const CUT_OFF_US: u64 = 800_000;
 
 /// A call on a connection of its own. The user is named by its certificate.
 struct Call {
@@ -99,44 +99,11 @@ impl Call {
 struct Stream {
     call: Call,
     is_watch: bool,
-    /// Its member's applied index, and the time, at its request.
-    applied: u64,
-    opened_us: u64,
-    /// The linearizable read that follows its request, until one has succeeded.
-    read: Option<Call>,
-    /// The committed index at the end of that read. The stream has begun by then.
-    begun: u64,
-    /// Whether that read has taken [`CUT_OFF_US`].
-    was_cut_off: bool,
-}
-
-fn begin_read(world: &mut World, member: u64) -> Call {
-    let mut call = Call::open(world, member, "root", "/etcdserverpb.KV/Range");
-    call.send(world, &pb::RangeRequest { key: KEY.into(), ..Default::default() }, true);
-    call
+    /// The log indexes at which it may have begun. The upper bound is open until it has its first response.
+    began: RangeInclusive<u64>,
 }
 
 impl Stream {
-    fn exchange(&mut self, world: &mut World) {
-        self.call.exchange(world);
-        let Some(read) = &mut self.read else { return };
-        read.exchange(world);
-        self.was_cut_off = world.now_us >= self.opened_us + CUT_OFF_US;
-        let Some(outcome) = &read.outcome else { return };
-        world.process(read.member).server.disconnect(read.conn);
-        if *outcome == Outcome::Ok {
-            (self.read, self.begun) = (None, world.committed_history.committed());
-        } else {
-            *read = begin_read(world, read.member);
-        }
-    }
-
-    /// Whether its creation was refused.
-    fn is_refused(&self) -> bool {
-        self.is_watch
-            && self.call.decoded::<pb::WatchResponse>().any(|it| it.created && it.canceled)
-    }
-
     /// The revisions of its events, and whether it has ended for lack of the permission.
     fn received(&self) -> (Vec<i64>, bool) {
         if !self.is_watch {
@@ -167,7 +134,13 @@ fn create(start_revision: i64) -> pb::WatchRequest {
 impl Run {
     fn wait(&mut self, us: u64) {
         self.world.run_until(self.world.now_us + us);
-        self.streams.iter_mut().for_each(|it| it.exchange(&mut self.world));
+        for Stream { call, began, .. } in &mut self.streams {
+            call.exchange(&mut self.world);
+            if !call.messages.is_empty() {
+                let applied = self.world.process(call.member).server.node().applier.applied_index();
+                *began = *began.start()..=applied.min(*began.end());
+            }
+        }
         self.check_events();
     }
 
@@ -308,10 +281,9 @@ impl Run {
             true => call.send(&mut self.world, &create(0), false),
             false => call.send(&mut self.world, &LeaderRequest { name: "p".into() }, true),
         }
-        let (applied, opened_us) = (self.applied(member), self.world.now_us);
-        let (read, begun) = (Some(begin_read(&mut self.world, member)), u64::MAX);
-        let was_cut_off = false;
-        self.streams.push(Stream { call, is_watch, applied, opened_us, read, begun, was_cut_off });
+        let first = if is_watch { self.applied(member) } else { call.floor };
+        let last = if call.messages.is_empty() { u64::MAX } else { self.applied(member) };
+        self.streams.push(Stream { call, is_watch, began: first..=last });
     }
 
     /// Takes the role of `u` away and returns it, so that a member that lags applies both changes at once.
@@ -332,11 +304,11 @@ impl Run {
     fn loss(&self, stream: &Stream) -> Option<u64> {
         let process = self.world.members[&stream.call.member].process.as_ref().expect("it runs");
         let is_skipped = |index: &u64| process.skipped.iter().any(|it| it.contains(index));
-        let mut later = stream.begun..=self.applied(stream.call.member);
+        let mut later = *stream.began.end()..=self.applied(stream.call.member);
         later.find(|it| !self.reads(*it) && !is_skipped(it))
     }
 
-    /// No event follows a loss. Each one needs the permission at some time after it, also before the stream has begun.
+    /// No event follows a loss. The first response of an Observe call needs the permission at some time after its event.
     fn check_events(&mut self) {
         let history = &self.world.committed_history;
         for stream in &self.streams {
@@ -356,13 +328,13 @@ impl Run {
         self.world.is_healed = true;
         let is_behind =
             |run: &Run, id: u64| run.applied(id) < run.world.committed_history.committed();
-        // An Observe call is not permitted or refused before its member can read.
-        let has_new_observer =
-            |run: &Run| run.streams.iter().any(|it| !it.is_watch && it.read.is_some());
-        while self.world.member_ids().into_iter().any(|id| is_behind(self, id))
-            || has_new_observer(self)
-        {
+        while self.world.member_ids().into_iter().any(|id| is_behind(self, id)) {
             self.wait(100_000);
+        }
+        // An Observe call is not permitted or refused before its member can read.
+        for member in self.world.member_ids() {
+            let read = pb::RangeRequest { key: KEY.into(), ..Default::default() };
+            while self.call_at(member, "root", "KV/Range", &read).outcome != Some(Outcome::Ok) {}
         }
         self.wait(1_000_000);
         let (history, mut counts) = (&self.world.committed_history, Vec::new());
@@ -373,25 +345,14 @@ impl Run {
             let has_lost = self.loss(stream).is_some() || !self.reads(last);
             self.world.require_that(
                 has_ended || !has_lost,
-                format_args!(
-                    "a stream at member {} from index {}..={} outlives its permission at {:?}",
-                    stream.call.member,
-                    stream.call.floor,
-                    stream.begun,
-                    self.loss(stream)
-                ),
+                format_args!("a stream from {:?} outlives its permission", stream.began),
             );
-            // As in etcd, a member refuses a new watch by its own state.
-            let may_be_stale = stream.is_refused() || stream.was_cut_off;
-            let reads_from = |first: u64| (first..=last).all(|it| self.reads(it));
-            let is_always =
-                reads_from(if may_be_stale { stream.applied } else { stream.call.floor });
+            let is_always = (*stream.began.start()..=last).all(|it| self.reads(it));
             self.world.require_that(!(is_denied && is_always), "a permitted stream is denied");
-            counts.push(match (is_denied, has_ended) {
-                (true, _) if has_lost && self.reads(last) => "streams denied before a return",
-                (true, _) => "streams denied",
-                (false, false) if !reads_from(stream.applied) => "streams younger than a loss",
-                (false, _) => "streams not denied",
+            counts.push(match is_denied {
+                true if has_lost && self.reads(last) => "streams denied before a return",
+                true => "streams denied",
+                false => "streams not denied",
             });
         }
         counts.into_iter().for_each(|it| self.world.count(it));
@@ -453,10 +414,7 @@ fn lagging_members_keep_the_guarantees_that_etcd_breaks() {
                 }
                 4 => run.read(),
                 5 => run.keep_what_is_deleted(),
-                6 => {
-                    run.interrupt_permission();
-                    run.open_stream();
-                }
+                6 => run.interrupt_permission(),
                 _ => run.open_stream(),
             }
             if step % 20 == 0 {
@@ -474,7 +432,6 @@ fn lagging_members_keep_the_guarantees_that_etcd_breaks() {
         "streams denied",
         "streams denied before a return",
         "streams not denied",
-        "streams younger than a loss",
     ] {
         assert!(counts.contains(wanted), "no {wanted}");
     }

@@ -372,7 +372,7 @@ impl<S: Copy> WatchHub<S> {
             return Ok((true, bytes_max));
         };
         if !is_ready {
-            if bytes > SMALL_BYTES || self.has_unchecked_streams {
+            if bytes > SMALL_BYTES {
                 return Ok(NOTHING);
             }
             self.scans.small_bytes += bytes;

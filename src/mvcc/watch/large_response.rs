@@ -51,6 +51,10 @@ impl<S: Copy> WatchHub<S> {
 }
 
 impl LongEvents {
+    pub(crate) fn first_revision(&self) -> i64 {
+        self.bounds.first.main
+    }
+
     /// Adds up the encoded lengths of the events among `events_max` more changes. Returns the total length in bytes after the last
     /// event.
     pub fn measure(

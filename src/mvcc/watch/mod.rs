@@ -218,8 +218,6 @@ pub struct WatchHub<S> {
     live: LiveDelivery,
     scans: CatchUp,
     limits: Limits,
-    /// Whether a stream may be unready because its permissions are not checked yet. No unready stream then gets a small response.
-    pub(crate) has_unchecked_streams: bool,
     /// Number of events sent, for metrics.
     pub events_total: u64,
 }
@@ -236,7 +234,6 @@ impl<S: Copy> WatchHub<S> {
             live: LiveDelivery::default(),
             scans: CatchUp::default(),
             limits: LIMITS,
-            has_unchecked_streams: false,
             events_total: 0,
         }
     }

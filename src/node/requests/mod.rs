@@ -17,7 +17,6 @@ pub(super) mod proposals;
 mod quota;
 mod reads;
 pub(super) mod root_user;
-pub(super) mod stream_starts;
 
 use std::collections::VecDeque;
 
@@ -33,14 +32,12 @@ use lease_requests::LeaseRequests;
 use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
 use root_user::RootUser;
-use stream_starts::StreamStarts;
 
 /// The requests in progress, and the committed entries that wait to be applied.
 pub(super) struct Requests {
     /// Committed entries that were not applied yet.
     pub committed: VecDeque<Entry>,
     pub backlog: Backlog,
-    stream_starts: StreamStarts,
     /// The log index at which replay at startup ends: the last entry that was in the log then. `None` once that entry
     /// is applied.
     replays_to: Option<u64>,
@@ -79,7 +76,6 @@ impl Requests {
         Requests {
             committed: VecDeque::new(),
             backlog: Backlog::default(),
-            stream_starts: StreamStarts::default(),
             replays_to,
             reads: VecDeque::new(),
             lost_reads: Vec::new(),

@@ -32,8 +32,8 @@ impl Node {
             }
         }
         let applied = LogIndex(self.applier.applied_index());
-        while let Some((read, index)) = self.requests.reads.pop_front_if(|it| it.1 <= applied) {
-            self.requests.stream_starts.decide(read, index.0);
+        while let Some((read, _)) = self.requests.reads.pop_front_if(|(_, index)| *index <= applied)
+        {
             if !self.own_read_done(read, true) {
                 output.reads.push(read);
             }

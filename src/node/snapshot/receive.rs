@@ -598,10 +598,9 @@ impl Node {
             return;
         }
         self.integrity.outlines.renew();
-        let mut former =
+        let former =
             std::mem::replace(&mut self.applier, applier.expect("the received store was opened"));
         self.applier.store.take_cost(&former.store);
-        former.auth.losses.index = self.applier.applied_index();
         // Simple tokens exist only in memory, so the snapshot does not contain them.
         self.applier.auth.take_tokens(former.auth);
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);

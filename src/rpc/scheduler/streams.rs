@@ -254,16 +254,6 @@ impl Core {
             let Some(connection) = connections.touch(key.connection) else {
                 return Ok(SliceStatus::Finished);
             };
-            if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream)
-                && call.progress_requests > 0
-            {
-                if !call.is_checked(&self.node.applier.auth) {
-                    return Ok(SliceStatus::Waits);
-                }
-                call.progress_requests -= 1;
-                self.estimate(|core| core.send_progress(connection, stream));
-                return Ok(SliceStatus::More);
-            }
             connection.release(stream);
             return Ok(SliceStatus::Finished);
         };

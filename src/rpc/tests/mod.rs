@@ -18,7 +18,6 @@ mod fuzz;
 mod gateway;
 mod greedy_streams;
 mod lagging_renewals;
-mod lagging_watches;
 mod large;
 mod leaders;
 mod lock_election;

@@ -214,7 +214,7 @@ fn watcher_that_catches_up_gets_no_event_before_its_stream_is_checked() {
 }
 
 #[test]
-fn watcher_is_created_at_once_during_a_check_and_progress_follows_the_check() {
+fn requests_of_a_stream_get_their_responses_during_its_check() {
     let mut world = World::new();
     let stream = world.watch(&[vec!["b0"], vec!["b"; 20_000], vec!["a"]].concat());
     world.revoke_a();
@@ -232,7 +232,7 @@ fn watcher_is_created_at_once_during_a_check_and_progress_follows_the_check() {
     put_behind(&mut world, &["b1", "a"]);
     assert_eq!(world.watched(stream), [vec![0, 20_002], vec![20_001]]);
     let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
-    assert!(all.iter().rev().take(2).all(|it| it.watch_id == -1));
+    assert_eq!(all.iter().filter(|it| it.watch_id == -1).count(), 2);
 }
 
 /// Puts `key`, and returns the number of event-loop iterations until the user has another response on `stream`.
@@ -283,6 +283,60 @@ fn series_of_revocations_and_grants_holds_up_no_entry_and_hides_no_loss() {
     put_behind(&mut world, &["c"]);
     world.settle();
     assert_eq!(world.watched(stream), [vec![], vec![20_000]]);
+}
+
+#[test]
+fn revocations_delay_no_event_of_other_watchers() {
+    let mut world = World::new();
+    let stream = world.watch(&[vec!["b0"; 20_000], vec!["b"]].concat());
+    for _ in 0..3 {
+        world.revoke_a();
+        let iterations = iterations_until_event(&mut world, stream, "b");
+        assert!(iterations <= 4, "{iterations}");
+        world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "a", "b"));
+    }
+}
+
+#[test]
+fn revocation_without_authentication_ends_no_watcher() {
+    let mut world = World::new();
+    let stream = world.watch(&["a", "b"]);
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    let [a, b] = [("a", "b"), ("b", "c")].map(|(key, end)| {
+        let (role, key, range_end) = ("u".to_owned(), key.into(), end.into());
+        (
+            RoleRevokePermission,
+            pb::AuthRoleRevokePermissionRequest { role, key, range_end }.encode_to_vec(),
+        )
+    });
+    for (kind, request) in [a, (crate::auth::Kind::Disable, Vec::new()), b] {
+        world.fixture.server.node_mut().propose_for(Some(&root), kind as u32, &request).unwrap();
+    }
+    put_behind(&mut world, &["a", "b"]);
+    assert_eq!(world.watched(stream), [[1], [0]]);
+}
+
+#[test]
+fn watcher_that_the_check_has_not_reached_gets_no_large_response() {
+    let mut world = World::new();
+    for number in 0..12 {
+        world.ok("KV/Put", &put(&format!("a{number}"), vec![1; 500_000]));
+    }
+    let stream = world.watch(&vec!["b"; 20_000]);
+    let (key, range_end) = (bytes::Bytes::from("a"), bytes::Bytes::from("b"));
+    let delete =
+        pb::DeleteRangeRequest { key: key.clone(), range_end: range_end.clone(), prev_kv: false };
+    let create = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, stream, &request, false);
+    world.revoke_a();
+    world.fixture.turn();
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    let node = world.fixture.server.node_mut();
+    node.propose_for(Some(&root), Kind::DeleteRange as u32, &delete.encode_to_vec()).unwrap();
+    world.settle();
+    assert_eq!(world.watched(stream), [vec![], vec![20_000]]);
+    assert_eq!(ends(&world, stream), [(13, 14)]);
 }
 
 #[test]

@@ -21,8 +21,6 @@ pub struct Trio {
     pub follower: usize,
     /// Whether `follower` gets no entries.
     pub lags: bool,
-    /// Whether `follower` gets no read index.
-    pub loses_reads: bool,
     /// The delay of each [`ExtraMessage`] from `follower`.
     pub delay_ms: u64,
     /// The time at which each of those arrives, and its receiver.
@@ -45,7 +43,6 @@ impl Trio {
             leader: 0,
             follower: 0,
             lags: false,
-            loses_reads: false,
             delay_ms: 0,
             delayed: Vec::new(),
             has_statuses,
@@ -81,21 +78,15 @@ impl Trio {
             }
             for (NodeId(to), message) in messages {
                 let to = to as usize - 1;
-                let is_lost = match &message {
-                    PeerMessage::Raft(raft::Message { body, .. }) if to == self.follower => {
-                        match body {
-                            Body::Append { .. } => self.lags,
-                            Body::ReadIndexResponse { .. } => self.loses_reads,
-                            _ => false,
-                        }
-                    }
-                    _ => false,
-                };
+                let has_entries = matches!(
+                    message,
+                    PeerMessage::Raft(raft::Message { body: Body::Append { .. }, .. })
+                );
                 let is_extra = ExtraMessage::json_in(&message).is_some();
                 self.extra_messages += usize::from(is_extra);
                 if is_extra && from == self.follower && self.delay_ms > 0 {
                     self.delayed.push((now_ms + self.delay_ms, to, message));
-                } else if !is_lost {
+                } else if !(self.lags && to == self.follower && has_entries) {
                     self.members[to].hear(id, message);
                 }
             }

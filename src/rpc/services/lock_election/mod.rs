@@ -92,8 +92,8 @@ pub struct LockCall {
     header: Header,
     watcher: Option<WatcherSlot>,
     has_waited: bool,
-    /// For an Observe call that has passed its first permission check, with the applied index at that time.
-    access: Option<(Access, u64)>,
+    /// For an Observe call that has passed its first permission check.
+    access: Option<Access>,
     /// The memory of its names and values. The request, the prefix, the key and the watcher each have the name.
     pub bytes: usize,
 }
@@ -643,20 +643,13 @@ impl Core {
     /// Ends an Observe call whose user may no longer read the election, and then returns false.
     pub(crate) fn check_observer(&mut self, connections: &mut Connections, key: StreamKey) -> bool {
         let Some((connection, stream)) = connections.stream(key) else { return true };
-        let credentials = &connection.credentials(stream);
-        let Some(Call::LockOrElection(call)) = connection.calls.get_mut(&stream) else {
+        let Some(Call::LockOrElection(call)) = connection.calls.get(&stream) else { return true };
+        let auth = &self.node.applier.auth;
+        let Some(access) = call.access.as_ref().filter(|_| auth.losses.has_unchecked()) else {
             return true;
         };
-        let Some((access, index)) =
-            call.access.as_mut().filter(|it| !it.0.is_current(&self.node.applier.auth))
-        else {
-            return true;
-        };
-        self.identify_access(access, credentials);
-        let (auth, end) = (&self.node.applier.auth, search::below(&call.prefix).range_end);
-        access.mark_checked(auth);
-        let (is_permitted, caller) =
-            (access.has_read_since(auth, *index, (&call.prefix, &end)), call.caller);
+        let end = search::below(&call.prefix).range_end;
+        let (is_permitted, caller) = (!access.has_lost(auth, (&call.prefix, &end)), call.caller);
         if !is_permitted {
             self.end_observing(connections, caller, Err(error::PERMISSION_DENIED));
         }

@@ -12,7 +12,6 @@ use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::scheduler::Class;
 use crate::rpc::scheduler::tasks::TaskQueue;
-use crate::rpc::services::watch::Access;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::ReadView;
@@ -122,10 +121,7 @@ impl Core {
                 return self.fail_lock_call(connections, caller, error);
             }
             if caller.method == Method::Observe {
-                let mut access = Access::default();
-                self.identify_access(&mut access, credentials);
-                access.mark_checked(&self.node.applier.auth);
-                let access = Some((access, self.node.applier.applied_index()));
+                let access = Some(self.granted_access(connections, caller));
                 with_lock_call(connections, caller, |call| call.access = access);
                 self.watch
                     .revocations

@@ -7,6 +7,7 @@ mod early_progress;
 mod revocation;
 
 pub use revocation::Access;
+use revocation::Denial;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use rustc_hash::FxBuildHasher;
 
 use super::lock_election::{self, LockEvents};
 use crate::apply::Applier;
-use crate::auth::Auth;
+use crate::auth::{Auth, Identity};
 use crate::grpc;
 use crate::h2::StreamId;
 use crate::mvcc::MvccError;
@@ -28,7 +29,7 @@ use crate::mvcc::watch::{
     Backlog, KeyRange, LongEvents, NewWatcher, Owner, Recipient, Sink, WatchHub, WatcherSlot,
     watch_key,
 };
-use crate::node::{PageWait, StreamStart};
+use crate::node::PageWait;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -51,6 +52,8 @@ const NO_WATCHER: i64 = -1;
 
 /// The cost (`store::cost`) of checking that a watcher is synced.
 const WATCHER_CHECK_COST: u64 = 20;
+/// The memory of [`Watching::guard`], without its keys.
+const GUARD_BYTES: usize = 100;
 const CANCEL_COST: u64 = 300;
 /// More than a turn can create, so that the watchers of ended streams do not pile up.
 const CANCELS_PER_TURN: u64 = 2 * limits::TURN_COST / limits::CALL_COST;
@@ -83,9 +86,8 @@ pub struct WatchCall {
     /// The client and its rows in the statistics, once it has sent a request.
     pub client: Option<Rc<Client>>,
     pub tag: Tag,
-    /// The progress requests that wait for the check of the permissions, during which watchers fall behind.
-    pub progress_requests: u16,
-    access: Access,
+    /// Its user, if it has one. That can be known before authentication is enabled.
+    who: Option<Box<Identity>>,
     subscription: early_progress::Subscription,
 }
 
@@ -95,8 +97,9 @@ struct Watching {
     slot: Option<WatcherSlot>,
     progress_notify: bool,
     bytes: u32,
-    /// `None` if the stream has no credentials.
-    start: Option<Rc<StreamStart>>,
+    /// If the stream has a user: the number of losses at the creation, and a copy of the keys, because the hub is borrowed
+    /// while it sends events.
+    guard: Option<Box<(u64, KeyRange)>>,
 }
 
 impl WatchCall {
@@ -112,16 +115,9 @@ impl WatchCall {
             long: None,
             client: None,
             tag,
-            progress_requests: 0,
-            access: Access::default(),
+            who: None,
             subscription: Default::default(),
         }
-    }
-
-    /// Whether its user may still read all that it watches, as far as is known without a check.
-    #[inline]
-    pub fn is_checked(&self, auth: &Auth) -> bool {
-        self.watchers.is_empty() || self.access.is_current(auth)
     }
 
     /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
@@ -267,7 +263,9 @@ impl Core {
         // The memory for a new watcher, if it may have that.
         let bytes = match &request.request_union {
             Some(RequestUnion::CreateRequest(it)) => {
-                Some(WATCHER_BYTES + it.key.len() + it.range_end.len())
+                let keys = it.key.len() + it.range_end.len();
+                let has_guard = self.has_stream_user(connection, stream, credentials);
+                Some(WATCHER_BYTES + keys + if has_guard { GUARD_BYTES + keys } else { 0 })
             }
             _ => None,
         };
@@ -292,11 +290,7 @@ impl Core {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.subscribe(key, call);
-                match call.is_checked(&self.node.applier.auth) {
-                    true => self.send_progress(connection, stream),
-                    false => call.progress_requests = call.progress_requests.saturating_add(1),
-                }
-                return;
+                return self.send_progress(connection, stream);
             }
             None => None,
         };
@@ -366,13 +360,8 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
-        self.identify_access(&mut call.access, credentials);
-        // The earlier watchers may still need a check.
-        if call.is_checked(&self.node.applier.auth)
-            || call.watchers.values().all(|it| it.slot.is_none())
-        {
-            call.access.mark_checked(&self.node.applier.auth);
-        }
+        let since = self.node.applier.auth.losses.count();
+        let guard = call.who.is_some().then(|| Box::new((since, range.clone())));
         if call.watchers.is_empty() {
             self.watch.revocations.streams.insert(stream);
         }
@@ -392,9 +381,8 @@ impl Core {
         let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
         self.watch.hub.set_owner(slot, Owner { user, connection });
-        let start = credentials.may_name_user().then(|| self.node.stream_start());
         let watching =
-            Watching { slot: Some(slot), progress_notify: create.progress_notify, bytes, start };
+            Watching { slot: Some(slot), progress_notify: create.progress_notify, bytes, guard };
         call.bytes += bytes as usize;
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.
@@ -409,8 +397,6 @@ impl Core {
     ) -> Result<(), Corruption> {
         self.cancel_ended_watchers(CANCELS_PER_TURN);
         self.needs_turn |= self.revoke_streams(connections);
-        self.watch.hub.has_unchecked_streams =
-            !self.watch.revocations.is_done(&self.node.applier.auth);
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
         let read =
@@ -422,6 +408,7 @@ impl Core {
             auth: &self.node.applier.auth,
             header: self.current_header(),
             woken: Vec::new(),
+            denied: Vec::new(),
             sent: 0,
             fragment_bytes: self.message_bytes_max(),
             long: Vec::new(),
@@ -441,7 +428,8 @@ impl Core {
             self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
         // Other results may be ready too, and only one was taken.
         self.watch.is_behind |= has_read || !self.watch.ended.is_empty();
-        let StreamSink { woken, sent, long, ordered, .. } = sink;
+        let StreamSink { woken, denied, sent, long, ordered, .. } = sink;
+        denied.into_iter().for_each(|denial| self.end_denied(connections, denial));
         // The sink could only collect these jobs, because the hub's reader borrowed the node.
         for (key, (worker, mut backlog)) in ordered {
             let probe = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
@@ -564,6 +552,8 @@ struct StreamSink<'a> {
     header: Header,
     /// Events for the internal watchers of lock and election calls.
     woken: Vec<LockEvents>,
+    /// The watchers whose events were dropped, because they have lost their permission. They must be ended.
+    denied: Vec<Denial>,
     /// The number of watch responses with events that this sink has queued, for the metrics.
     sent: u64,
     fragment_bytes: usize,
@@ -586,10 +576,6 @@ impl StreamSink<'_> {
     /// Sends one response with events. `more` marks it as a fragment that others follow.
     fn send(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]], more: bool) {
         let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };
-        debug_assert!(
-            !matches!(connection.calls.get(&stream), Some(Call::Watch(it)) if !it.is_checked(self.auth)),
-            "a stream gets events before its permissions are checked"
-        );
         let header = Header { revision, ..self.header };
         let len: usize = events.iter().map(|event| event.len()).sum();
         let mut message = Message::with_capacity(header.field_len() + 16 + len);
@@ -614,7 +600,7 @@ impl StreamSink<'_> {
 impl Sink<StreamKey> for StreamSink<'_> {
     fn ready(&mut self, stream: StreamKey) -> bool {
         let Some((connection, stream)) = self.connections.stream(stream) else { return false };
-        let is_free = |call: &Call| !matches!(call, Call::Watch(call) if call.long.is_some() || !call.is_checked(self.auth));
+        let is_free = |call: &Call| !matches!(call, Call::Watch(call) if call.long.is_some());
         // Nothing is queued for a stream that is not ready. Its watchers become unsynced, and catch up from the
         // history.
         connection.free_capacity(stream) > 0 && connection.calls.get(&stream).is_some_and(is_free)
@@ -623,6 +609,9 @@ impl Sink<StreamKey> for StreamSink<'_> {
     fn events(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]]) {
         if to.id == lock_election::WATCHER {
             return self.woken.push(LockEvents::new(to, revision, events));
+        }
+        if self.denies(to, || revocation::revision_of(events[0])) {
+            return;
         }
         let header = Header { revision, ..self.header };
         let id_len = if to.id == 0 { 0 } else { 1 + encoded_len_varint(to.id as u64) };
@@ -659,6 +648,9 @@ impl Sink<StreamKey> for StreamSink<'_> {
         if to.id == lock_election::WATCHER {
             // Treat this like a compaction: the call reads the current state again.
             return self.woken.push(LockEvents::new(to, revision, &[]));
+        }
+        if self.denies(to, || events.first_revision()) {
+            return;
         }
         let header = Header { revision, ..self.header };
         let Some((connection, stream)) = self.connections.stream(to.stream) else { return };

@@ -1,34 +1,27 @@
 //! Ends the watchers and Observe calls of users who have lost the permission, or were deleted.
 //!
-//! After each loss of a right to read (`auth::losses`), a pass checks all streams in bounded steps. A stream of that user gets no
-//! event until it is checked. The check uses the name of the stream's user, because its token may have expired.
-//!
-//! A watcher must have had its permission ever since its start (`node::requests::stream_starts`). If it has not, but that start
-//! may still move, the watcher is *undecided*. Its stream then stays unchecked, and a later pass decides.
+//! After each loss of a right to read (`auth::losses`), a pass checks all streams in bounded steps. Until it ends, each watcher
+//! is also checked before it gets events. The checks use the name of the stream's user, because its token may have expired.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::{Control, WatchCall};
-use crate::auth::losses::Mark;
+use super::{Control, StreamSink, WatchCall, Watching};
 use crate::auth::{Auth, Identity};
 use crate::grpc::Code;
 use crate::h2::StreamId;
-use crate::node::StreamStart;
-use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::mvcc::watch::Recipient;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::rpc::Core;
 use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
-use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
+use crate::rpc::transport::connection::{Call, Caller, Connection, Connections, StreamKey};
 
 /// The number of streams and watchers that one event-loop iteration checks. Cancelling that many takes about 2 ms.
 const CHECKS_PER_TURN: usize = 2_000;
 /// Keys of this length count as one more check.
 const CHECK_BYTES: usize = 4 << 10;
-/// A member that cannot reach the leader decides alone after this time. A watcher must end within a second.
-const UNDECIDED_MAX_MS: u64 = 800;
-const UNDECIDED_RETRY_MS: u64 = 100;
 
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 const LOGIN_NEEDED: RpcError =
@@ -43,30 +36,57 @@ pub(super) fn is_from_grpc_proxy(create: &WatchCreateRequest) -> bool {
     create.start_revision == PROXY_FUTURE_REVISION && create.key.ends_with(PROXY_KEY)
 }
 
-/// The user of a stream, and the state of its permission checks.
-#[derive(Default)]
+/// The revision of an event, which is encoded as a field of a `WatchResponse`.
+pub(super) fn revision_of(event: &[u8]) -> i64 {
+    let response: WatchResponse = prost::Message::decode(event).expect("the hub has encoded it");
+    response.events.first().and_then(|it| it.kv.as_ref()).map_or(0, |kv| kv.mod_revision)
+}
+
+/// The user of an Observe call, and the number of losses at its beginning.
 pub struct Access {
-    /// `None` if the stream began without authentication.
     who: Option<Box<Identity>>,
-    /// The number of losses that the last complete check has covered.
-    checked: u64,
-    /// For an unfinished check: the number of losses that it will cover, and its next watch ID.
-    rest: Option<(u64, i64)>,
+    since: u64,
 }
 
 impl Access {
-    /// Whether the last check still holds.
+    pub fn has_lost(&self, auth: &Auth, range: (&[u8], &[u8])) -> bool {
+        match &self.who {
+            Some(who) => auth.has_lost(who, self.since, range),
+            None => auth.losses.has_enabled(self.since),
+        }
+    }
+}
+
+impl WatchCall {
+    fn denies(&self, auth: &Auth, watching: &Watching) -> bool {
+        match (&self.who, watching.guard.as_deref()) {
+            (Some(who), Some((since, range))) => auth.has_lost(who, *since, range.bounds()),
+            _ => auth.losses.has_enabled(0),
+        }
+    }
+}
+
+/// A watcher that has lost its permission.
+pub(super) struct Denial {
+    stream: StreamKey,
+    watch_id: i64,
+    /// The first revision that it has not got.
+    next: i64,
+}
+
+impl StreamSink<'_> {
+    /// Whether a watcher must not get its events, which begin at the revision `first`.
     #[inline]
-    pub fn is_current(&self, auth: &Auth) -> bool {
-        auth.losses.has_none_after(self.who.as_ref().map_or("", |who| &who.user), self.checked)
-    }
-
-    pub fn mark_checked(&mut self, auth: &Auth) {
-        (self.checked, self.rest) = (auth.losses.count(), None);
-    }
-
-    pub fn has_read_since(&self, auth: &Auth, index: u64, range: (&[u8], &[u8])) -> bool {
-        auth.has_read_since(self.who.as_deref(), index, range)
+    pub(super) fn denies(&mut self, to: Recipient<StreamKey>, first: impl FnOnce() -> i64) -> bool {
+        let is_denied = self.auth.losses.has_unchecked()
+            && self.connections.stream(to.stream).is_some_and(|(connection, stream)| {
+                let Some(Call::Watch(call)) = connection.calls.get(&stream) else { return false };
+                call.watchers.get(&to.id).is_some_and(|it| call.denies(self.auth, it))
+            });
+        if is_denied {
+            self.denied.push(Denial { stream: to.stream, watch_id: to.id, next: first() });
+        }
+        is_denied
     }
 }
 
@@ -74,171 +94,143 @@ impl Access {
 #[derive(Default)]
 pub struct Revocations {
     pub streams: BTreeSet<StreamKey>,
-    /// The beginning of the last pass, and the number of decided starts at that time.
-    began: (Mark, u64),
-    /// The last stream that an unfinished pass has checked, if any.
-    pass: Option<Option<StreamKey>>,
-    /// Whether the last pass has found an undecided watcher.
-    has_undecided: bool,
-    /// The time at which this member may decide such watchers alone.
-    give_up_ms: Option<u64>,
+    pass: Option<Pass>,
 }
 
-impl Revocations {
-    /// Whether all streams are checked.
-    pub(super) fn is_done(&self, auth: &Auth) -> bool {
-        self.began.0.count == auth.losses.count() && self.pass.is_none() && !self.has_undecided
-    }
-
-    pub fn next_deadline_ms(&self) -> u64 {
-        self.give_up_ms.unwrap_or(u64::MAX)
-    }
+struct Pass {
+    /// The number of losses at its beginning.
+    losses: u64,
+    /// The last stream that it has checked.
+    last: Option<StreamKey>,
+    /// A stream that it has checked only up to a watch ID.
+    rest: Option<(StreamKey, i64)>,
 }
 
 impl Core {
-    /// Finds the user of a stream, unless it has one. It may have begun before authentication was enabled.
-    pub(crate) fn identify_access(&mut self, access: &mut Access, credentials: &Credentials) {
-        if access.who.is_none() {
-            let who = self.identity(credentials).ok().flatten();
-            // A token belongs to the user at its revision. A certificate belongs to any user of its name.
-            let revision =
-                |who: &Identity| credentials.token.as_ref().map_or(u64::MAX, |_| who.revision);
-            access.who = who.map(|who| Box::new(Identity { revision: revision(&who), ..who }));
+    /// A token belongs to the user at its revision. A certificate belongs to any user of its name.
+    fn stream_user(&mut self, credentials: &Credentials) -> Option<Box<Identity>> {
+        let who = self.caller_of(credentials).ok()??;
+        let revision = if credentials.token.is_some() { who.revision } else { u64::MAX };
+        Some(Box::new(Identity { revision, ..who }))
+    }
+
+    /// Whether a watch stream has a user. Before its first watcher, this looks for one.
+    pub(super) fn has_stream_user(
+        &mut self,
+        connection: &mut Connection,
+        stream: StreamId,
+        credentials: &Credentials,
+    ) -> bool {
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return false };
+        if call.who.is_none() && call.watchers.is_empty() {
+            call.who = self.stream_user(credentials);
         }
+        call.who.is_some()
+    }
+
+    /// The access of an Observe call that has just passed a permission check.
+    pub(crate) fn granted_access(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+    ) -> Access {
+        let credentials =
+            connections.get(caller.connection).map(|it| it.credentials(caller.stream));
+        let who = credentials.and_then(|it| self.stream_user(&it));
+        Access { who, since: self.node.applier.auth.losses.count() }
     }
 
     /// Continues the check of all streams. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
-        let state = &mut self.watch.revocations;
-        if state.began.1 != self.node.decided_stream_starts() {
-            state.give_up_ms = None;
-        } else if state.give_up_ms.is_some_and(|it| it <= self.now_ms) {
-            state.give_up_ms = Some(self.now_ms + UNDECIDED_RETRY_MS);
-            self.node.give_up_stream_starts();
+        let losses = &self.node.applier.auth.losses;
+        if !losses.has_unchecked() {
+            return false;
         }
-        let (applier, decided) = (&self.node.applier, self.node.decided_stream_starts());
-        let now = Mark { count: applier.auth.losses.count(), index: applier.applied_index() };
-        let may_decide = state.has_undecided && state.began.1 != decided;
-        let mut last = match state.pass {
-            Some(last) => last,
-            None if state.began.0.count != now.count || may_decide => {
-                (state.began, state.has_undecided) = ((now, decided), false);
-                None
-            }
-            None => return false,
-        };
+        let new = Pass { losses: losses.count(), last: None, rest: None };
+        let mut pass = self.watch.revocations.pass.take().unwrap_or(new);
         let mut checks = CHECKS_PER_TURN;
-        self.watch.revocations.pass = loop {
-            let after = (last.map_or(Unbounded, Excluded), Unbounded);
-            let Some(&key) = self.watch.revocations.streams.range(after).next() else { break None };
-            if checks == 0 || !self.check_stream(connections, key, &mut checks) {
-                break Some(last);
+        while checks > 0 {
+            let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
+            let Some(&key) = self.watch.revocations.streams.range(after).next() else {
+                self.node.applier.auth.losses.forget(pass.losses);
+                return self.node.applier.auth.losses.has_unchecked();
+            };
+            let from = pass.rest.filter(|it| it.0 == key).map_or(i64::MIN, |it| it.1);
+            match self.check_stream(connections, (key, from), &mut checks) {
+                Some(id) => pass.rest = Some((key, id)),
+                None => (pass.last, checks) = (Some(key), checks.saturating_sub(1)),
             }
-            (last, checks) = (Some(key), checks.saturating_sub(1));
-        };
-        let state = &mut self.watch.revocations;
-        if state.has_undecided {
-            state.give_up_ms.get_or_insert(self.now_ms + UNDECIDED_MAX_MS);
-        } else if state.pass.is_none() {
-            state.give_up_ms = None;
-            self.node.applier.auth.losses.forget(state.began.0);
         }
-        // Also after the end of the pass: requests may wait for it, and users may have changed since its beginning.
+        self.watch.revocations.pass = Some(pass);
         true
     }
 
-    /// Returns false if the stream needs more than `checks`.
+    /// Checks a stream from the watch ID `from` on. Returns the next ID if that needs more than `checks`.
     fn check_stream(
         &mut self,
         connections: &mut Connections,
-        key: StreamKey,
+        (key, from): (StreamKey, i64),
         checks: &mut usize,
-    ) -> bool {
-        let Some((connection, stream)) = connections.stream(key) else { return true };
-        match connection.calls.get_mut(&stream) {
-            Some(Call::Watch(call)) if call.access.is_current(&self.node.applier.auth) => true,
-            Some(Call::Watch(_)) => {
-                let Some((connection, _)) = connections.touch_stream(key) else { return true };
-                let credentials = &connection.credentials(stream);
-                if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
-                    self.identify_access(&mut call.access, credentials);
-                    if call.access.who.is_none() && !call.watchers.is_empty() {
-                        match call.long {
-                            // No trailers can be sent in the middle of a message.
-                            Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
-                            None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
-                        }
-                        return true;
-                    }
-                }
-                self.check_watchers(connection, stream, checks)
-            }
-            _ => {
-                self.check_observer(connections, key);
-                true
+    ) -> Option<i64> {
+        let (connection, stream) = connections.stream(key)?;
+        let Some(Call::Watch(call)) = connection.calls.get(&stream) else {
+            self.check_observer(connections, key);
+            return None;
+        };
+        let auth = &self.node.applier.auth;
+        if !auth.losses.concerns(call.who.as_ref().map_or("", |who| &who.user)) {
+            return None;
+        }
+        let (mut watchers, mut denied) = (call.watchers.range(from..), Vec::new());
+        while *checks > 0
+            && let Some((&watch_id, watching)) = watchers.next()
+        {
+            *checks = checks.saturating_sub(1 + watching.bytes as usize / CHECK_BYTES);
+            if let Some(next) = watching.slot.and_then(|slot| self.watch.hub.next_revision(slot))
+                && call.denies(auth, watching)
+            {
+                denied.push(Denial { stream: key, watch_id, next });
             }
         }
+        let rest = watchers.next().map(|(id, _)| *id);
+        denied.into_iter().for_each(|denial| self.end_denied(connections, denial));
+        rest
     }
 
-    /// Cancels the watchers that the stream's user may not read. Returns false if that needs more than `checks`.
-    fn check_watchers(
-        &mut self,
-        connection: &mut Connection,
-        stream: StreamId,
-        checks: &mut usize,
-    ) -> bool {
-        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return true };
-        let WatchCall { access, watchers, bytes, .. } = &mut **call;
-        let auth = &self.node.applier.auth;
-        let (mut covered, from) = access.rest.take().unwrap_or((auth.losses.count(), i64::MIN));
-        let mut denied = Vec::new();
-        for (id, watching) in watchers.range(from..) {
-            if *checks == 0 {
-                access.rest = Some((covered, *id));
-                break;
-            }
-            *checks = checks.saturating_sub(1 + watching.bytes as usize / CHECK_BYTES);
-            let start = watching.start.as_deref();
-            if let Some(slot) = watching.slot
-                && let Some(range) = self.watch.hub.keys_of(slot)
-                && !access.has_read_since(auth, start.map_or(0, StreamStart::index), range)
-                && let Some(next) = self.watch.hub.next_revision(slot)
-            {
-                if start.is_none_or(StreamStart::is_final) {
-                    denied.push((*id, next));
-                } else {
-                    (covered, self.watch.revocations.has_undecided) = (access.checked, true);
-                }
-            }
+    /// Cancels a watcher that has lost its permission, unless it has ended. Without a user, its whole stream ends.
+    pub(super) fn end_denied(&mut self, connections: &mut Connections, denial: Denial) {
+        let Denial { stream: key, watch_id, next } = denial;
+        let Some((connection, stream)) = connections.touch_stream(key) else { return };
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        if call.who.is_none() {
+            return match call.long {
+                // No trailers can be sent in the middle of a message.
+                Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
+                None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
+            };
         }
-        let is_done = access.rest.is_none();
-        if is_done {
-            access.checked = covered;
-        }
-        for watching in denied.iter().filter_map(|(id, _)| watchers.remove(id)) {
-            *bytes -= watching.bytes as usize;
-            connection.key_bytes -= watching.bytes as usize;
-            watching.slot.into_iter().for_each(|slot| self.watch.hub.cancel(slot));
-        }
+        let Some(&Watching { slot: Some(slot), bytes, .. }) = call.watchers.get(&watch_id) else {
+            return;
+        };
+        call.watchers.remove(&watch_id);
+        call.bytes -= bytes as usize;
+        connection.key_bytes -= bytes as usize;
+        self.watch.hub.cancel(slot);
+        let header = self.header(match connection.is_grpc_proxy {
+            // The proxy would join each new watch from a later revision to this ended one.
+            true => PROXY_FUTURE_REVISION,
+            false => (next - 1).min(self.watch.hub.notified()),
+        });
         // Without a compact revision, the Go client drops its buffered events, reports no error, and can panic at the next
         // progress notification. etcd's grpc-proxy does not pass such an end on.
-        for (watch_id, compact_revision) in denied {
-            let header = self.header(match connection.is_grpc_proxy {
-                // The proxy would join each new watch from a later revision to this ended one.
-                true => PROXY_FUTURE_REVISION,
-                false => (compact_revision - 1).min(self.watch.hub.notified()),
-            });
-            let cancel_reason = watch_reason(&error::PERMISSION_DENIED).into();
-            let control = Control {
-                watch_id,
-                created: false,
-                canceled: true,
-                compact_revision,
-                cancel_reason,
-            };
-            self.metrics.sent(Method::Watch, 1);
-            connection.send_to_watch(stream, control.message(&header));
-        }
-        is_done
+        let control = Control {
+            watch_id,
+            created: false,
+            canceled: true,
+            compact_revision: next,
+            cancel_reason: watch_reason(&error::PERMISSION_DENIED).into(),
+        };
+        self.metrics.sent(Method::Watch, 1);
+        connection.send_to_watch(stream, control.message(&header));
     }
 }
