@@ -19,8 +19,8 @@ pub const APPLY_ENTRIES_MAX: usize = 4_096;
 /// Maximum bytes of entries that are applied in one batch; applying that much takes a few milliseconds. A limit on the
 /// number of entries is not enough, because the time for large transactions depends on their size.
 pub const APPLY_BYTES_MAX: usize = 256 << 10;
-/// A batch ends with the entry that reaches this cost (`store::cost`), an estimated three milliseconds. A small entry can
-/// read or write much.
+/// A batch ends with the entry that reaches this cost (`store::cost`), an estimated three milliseconds, or a lower one that
+/// the server sets. A small entry can read or write much.
 pub const APPLY_COST_MAX: u64 = 3_000_000;
 /// The work on one entry in a turn. A weight of 256 stands for 64 deleted keys or 256 puts.
 pub(super) const APPLY_SLICES: Slices = Slices {

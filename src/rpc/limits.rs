@@ -60,7 +60,8 @@ pub const CALL_BYTES: usize = 1 << 10;
 
 /// The cost (`store::cost`) of receiving a call and of responding to it.
 pub const CALL_COST: u64 = 2_000;
-/// Once the reads and streams of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
+/// Once the reads and streams of a turn have cost this much, further ones wait. With few busy connections, the limit is lower
+/// (`scheduler::turn_budget`).
 pub const TURN_COST: u64 = 3_000_000;
 /// The budget of queued reads and streams in each event-loop iteration of a long entry. It is small because all writes wait for
 /// that entry, and so do linearizable reads once another member has applied it.
@@ -69,8 +70,7 @@ pub const LONG_ENTRY_READS_COST: u64 = QUANTUM_COST;
 pub const FEW_CALLS: usize = 32;
 /// One that has long had far fewer stays modest for this many further calls. Otherwise one stall would make it part of a flood.
 pub const CREDIT_CALLS_MAX: u16 = 4_096;
-/// Once the input before a turn has cost this much, only modest connections are read. At the second limit, none is.
-pub const BUSY_INPUT_COST_MAX: u64 = 2 * TURN_COST;
+/// The highest limit on the cost of the input before a turn.
 pub const INPUT_COST_MAX: u64 = 3 * TURN_COST;
 /// Once the signatures of JWTs have cost this much in a turn, calls with further new ones wait for the scheduler.
 pub const TOKEN_COST_MAX: u64 = 1_000_000;
@@ -78,8 +78,7 @@ pub const TOKEN_COST_MAX: u64 = 1_000_000;
 pub const QUANTUM_COST: u64 = 500_000;
 /// The quanta of all keep-alive streams of a user together, unless one renewal of each costs more.
 pub const RENEWALS_ROUND_COST: u64 = 8 * TURN_COST;
-/// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is
-/// written, one is applied, and one is collected.
+/// The highest limit on the cost of a member's open proposals.
 pub const WRITE_WINDOW_COST: u64 = 9_000_000;
 /// The input of calls whose token this member does not know yet. Beyond it, a large call does not wait for its login.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;

@@ -17,7 +17,9 @@ impl Node {
     ) -> Result<bool, Corruption> {
         self.applier.free_garbage();
         let (mut applied, mut bytes) = (0, 0);
-        let mut cost_max = self.applier.store.cost() + APPLY_COST_MAX;
+        let mut cost_max = self.applier.store.cost() + self.requests.batch_cost;
+        let bytes_max =
+            APPLY_BYTES_MAX * self.requests.batch_cost as usize / APPLY_COST_MAX as usize;
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
         let open = self.requests.proposals.len().max(self.requests.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
@@ -36,7 +38,7 @@ impl Node {
         {
             // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
             let cost = self.applier.store.cost();
-            let is_enough = applied >= most || bytes >= APPLY_BYTES_MAX || cost >= cost_max;
+            let is_enough = applied >= most || bytes >= bytes_max || cost >= cost_max;
             let is_later = dated_to.is_some_and(|last| entry.index > last);
             // A backup must not end between a revocation and its grant.
             let is_enough = is_enough && !self.applier.auth.is_replacing();
@@ -137,6 +139,11 @@ impl Node {
     /// Sets the work on one entry in a turn. Without a driver for the store's writes, it must be unlimited.
     pub(crate) fn set_slices(&mut self, slices: Slices) {
         self.requests.slices = slices;
+    }
+
+    /// Sets the cost at which a batch of entries ends. Its limit on bytes changes in proportion.
+    pub(crate) fn set_batch_cost(&mut self, cost: u64) {
+        self.requests.batch_cost = cost.min(APPLY_COST_MAX);
     }
 
     pub(crate) fn set_stopwatch(&mut self, stopwatch: Stopwatch) {

@@ -20,7 +20,7 @@ pub(super) mod root_user;
 
 use std::collections::VecDeque;
 
-use super::limits::APPLY_SLICES;
+use super::limits::{APPLY_COST_MAX, APPLY_SLICES};
 use super::{Refusal, Stopwatch};
 use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
@@ -53,6 +53,7 @@ pub(super) struct Requests {
     pub outcome_costs: Vec<u64>,
     /// The apply cost so far of an entry that takes several turns.
     entry_cost: u64,
+    batch_cost: u64,
     slices: Slices,
     stopwatch: Stopwatch,
     pub dedup: Deduplicator,
@@ -86,6 +87,7 @@ impl Requests {
             earlier_writes: None,
             outcome_costs: Vec::new(),
             entry_cost: 0,
+            batch_cost: APPLY_COST_MAX,
             slices: APPLY_SLICES,
             stopwatch: Stopwatch::default(),
             dedup: Deduplicator::default(),

@@ -37,7 +37,7 @@ const LOOKUPS_COST_MAX: u64 = 4_000_000;
 const WORST_CASE_SHARE: u64 = 256;
 /// From this worst case on, the earlier writes are searched.
 const SEARCH_COST_MIN: u64 = 1_000_000;
-/// If the flow's last writes were cheap, the window has room for this many, whatever their worst case.
+/// If the flow's last writes were cheap, the largest window has room for this many, whatever their worst case.
 const CHEAP_WRITES_MIN: u64 = 48;
 /// An entry that is lost holds up the other writes for as long as its estimate. So that is a second at most.
 const COST_MAX: u64 = 1_000_000_000;

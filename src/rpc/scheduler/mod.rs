@@ -20,6 +20,7 @@ mod orphans;
 pub mod status;
 mod streams;
 pub mod tasks;
+mod turn_budget;
 mod write_window;
 
 use bytes::Bytes;
@@ -35,6 +36,7 @@ pub use job::Class;
 use job::{Job, JobMemory, Work};
 use streams::{Streams, StreamsId};
 use tasks::Task;
+use turn_budget::TurnBudget;
 use write_window::WriteWindow;
 
 /// The saturated resource that delays a call.
@@ -86,6 +88,7 @@ pub(crate) struct Scheduler {
     /// Until this time, transactions of many operations wait if large responses take much memory.
     next_long_txn_ms: u64,
     long_txns: long_txn::LongTxns,
+    pub budget: TurnBudget,
     /// The cost of the calls that have run since the last turn.
     spent: u64,
     /// The cost that proposing writes has had beyond their estimates since the last turn.
@@ -233,10 +236,14 @@ impl Core {
     #[inline]
     pub(crate) fn has_room(&self, class: Class) -> bool {
         if !class.is_write() {
-            return self.scheduler.spent < limits::TURN_COST;
+            return self.scheduler.spent < self.scheduler.budget.reads;
         }
-        self.scheduler.window.has_room(self.node.unapplied() > 0, self.now_ms)
-            && self.scheduler.write_excess < limits::TURN_COST
+        let budget = self.scheduler.budget;
+        self.scheduler.window.has_room(
+            budget.write_window(),
+            self.node.unapplied() > 0,
+            self.now_ms,
+        ) && self.scheduler.write_excess < budget.apply()
             && self.may_propose()
     }
 
@@ -431,6 +438,9 @@ impl Core {
         self.run_queue(connections, Class::Read);
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
+        let busy = connections.waiting.holders() + self.scheduler.streams.flows();
+        self.scheduler.budget = TurnBudget::for_connections(busy);
+        self.node.set_batch_cost(self.scheduler.budget.apply());
     }
 
     /// Returns the flows whose obstacle is gone to their queues.
@@ -466,7 +476,7 @@ impl Core {
         let is_short = !class.is_write() && self.node.is_in_long_entry();
         let spent_max =
             if is_short { self.scheduler.spent + limits::LONG_ENTRY_READS_COST } else { u64::MAX };
-        while total < limits::WRITE_WINDOW_COST
+        while total < self.scheduler.budget.write_window()
             && self.scheduler.spent < spent_max
             && self.has_room(class)
             && let Some((user, flow)) = self.scheduler.queue(class).pop()

@@ -35,6 +35,10 @@ impl Streams {
         self.members.is_empty()
     }
 
+    pub fn flows(&self) -> usize {
+        self.flows.len()
+    }
+
     pub fn contains(&self, key: StreamKey) -> bool {
         self.members.contains_key(&key)
     }
@@ -187,7 +191,7 @@ impl Core {
         };
         !scheduler.streams.contains(key)
             && match scheduler.has_reads() {
-                true => scheduler.spent < limits::TURN_COST / 2 && is_modest_renewal(),
+                true => scheduler.spent < scheduler.budget.reads / 2 && is_modest_renewal(),
                 false => self.has_room(Class::Read),
             }
     }

@@ -12,8 +12,8 @@ const TRICKLE_BURST_MS: u64 = 16;
 const COSTLY_TRICKLE_PER_MS: u64 = 4_000;
 /// The work of one write holds back the next one for 50 ms at most, because that may belong to another client.
 const TRICKLE_WORK_MAX: u64 = 50 * COSTLY_TRICKLE_PER_MS;
-/// However late the proposals are, there is room for 500 puts. The upper bound exceeds the cost of all puts that can be open.
-const DELAY_LIMIT: DelayLimit = DelayLimit::new(2_000_000..=64_000_000);
+/// However late the proposals are, there is room for 250 puts. The upper bound exceeds the cost of all puts that can be open.
+const DELAY_LIMIT: DelayLimit = DelayLimit::new(1_000_000..=64_000_000);
 /// Without an outcome for this long, the open proposals may be lost, and must not keep others out.
 const SILENCE_MS: u64 = 100;
 
@@ -42,12 +42,12 @@ impl WriteWindow {
     /// Whether another write may be proposed. `is_applying` says that committed entries wait for the processor. If none
     /// do, the proposals wait for a disk or the network, and a full window must not leave the processor idle.
     #[inline]
-    pub fn has_room(&self, is_applying: bool, now_ms: u64) -> bool {
+    pub fn has_room(&self, cost_max: u64, is_applying: bool, now_ms: u64) -> bool {
         let is_silent = || self.limit.changed_ms() + SILENCE_MS < now_ms;
         match is_applying {
-            true => self.open < self.limit.get().min(WRITE_WINDOW_COST),
+            true => self.open < self.limit.get().min(cost_max),
             false if self.open >= self.limit.get() && !is_silent() => false,
-            false => self.open < WRITE_WINDOW_COST || self.recent(now_ms) < WRITE_WINDOW_COST,
+            false => self.open < cost_max || self.recent(now_ms) < cost_max,
         }
     }
 
@@ -112,7 +112,10 @@ mod tests {
         window.add(64_000_000, 1_000);
         let term = crate::raft::Term(1);
         window.note_applied(Applied { proposed_ms: 1_000, now_ms: 1_001, term, slack_us: 0 });
-        assert_eq!([1_101, 1_102].map(|now_ms| window.has_room(false, now_ms)), [false, true]);
-        assert!(!window.has_room(true, 1_102), "committed entries are not lost");
+        assert_eq!(
+            [1_101, 1_102].map(|now_ms| window.has_room(WRITE_WINDOW_COST, false, now_ms)),
+            [false, true]
+        );
+        assert!(!window.has_room(WRITE_WINDOW_COST, true, 1_102), "committed entries are not lost");
     }
 }

@@ -303,7 +303,7 @@ fn unknown_tokens_are_checked_in_the_scheduler_and_invalid_ones_only_once() {
             peers[0].message(&mut fixture, stream, &put("a", vec![]), true);
         }
         assert!(cost(&fixture) - first < 2_000_000, "{path} on arrival");
-        for _ in 0..40 {
+        for _ in 0..120 {
             let before = cost(&fixture);
             fixture.turn();
             assert!(cost(&fixture) - before < 10_000_000, "{path} in a turn");

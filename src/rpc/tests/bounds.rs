@@ -449,7 +449,7 @@ fn keep_alive_permission_checks_are_spread_over_event_loop_iterations() {
     peer.send(&mut fixture, &frame(0, 1, stream, &renewal(9).repeat(count)));
     fixture.turn();
     fixture.finish_log_write();
-    fixture.turn();
+    (0..3).for_each(|_| fixture.turn());
     peer.take(&mut fixture);
     let heard = peer.answers[&stream].messages::<LeaseKeepAliveResponse>();
     assert_eq!(heard.len(), count);

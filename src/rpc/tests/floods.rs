@@ -179,8 +179,8 @@ fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, ms_per_10
 fn fewer_writes_enter_the_log_while_applying_is_slower_than_estimated() {
     let mut flood = Flood::new(4);
     flood.time(0, PUT, &put("first", vec![]));
-    let [slow, fast] = [1, 0].map(|ms| open_proposals(&mut flood, 4_000, 0, ms));
-    assert!(slow < 1_500 && fast > 1_800, "{slow} {fast}");
+    let [slow, fast] = [2, 0].map(|ms| open_proposals(&mut flood, 4_000, 0, ms));
+    assert!(slow < 750 && fast > 900, "{slow} {fast}");
 }
 
 #[test]
@@ -191,10 +191,11 @@ fn fewer_large_writes_enter_the_log_while_they_queue_for_the_disk() {
         (0..400).for_each(|n| flood.call(n % 4, PUT, &put("flood", vec![1; 15_000])));
         let mut most = 0;
         while !flood.open.is_empty() {
-            // Only the log's writes take time.
-            let is_writing = flood.fixture.server.node().unapplied() == 0;
-            flood.fixture.now_ms += if is_writing { 50 } else { 0 };
-            most = most.max(flood.fixture.server.node().large_proposal_bytes());
+            // Only the log's writes take time. The disk writes 250 MB/s.
+            let node = flood.fixture.server.node();
+            let (bytes, is_writing) = (node.large_proposal_bytes(), node.unapplied() == 0);
+            flood.fixture.now_ms += if is_writing { bytes as u64 / 250_000 } else { 0 };
+            most = most.max(bytes);
             flood.turn();
         }
         most
@@ -483,9 +484,7 @@ fn input_of_a_turn_is_limited_and_modest_connections_are_read_longer() {
     let mut flood = Flood::new(11);
     let is_read =
         |flood: &mut Flood| [0, 10].map(|at| flood.fixture.server.wants_read(flood.peers[at].id));
-    for (calls, expected) in
-        [(2_000, [true, true]), (1_500, [false, true]), (1_500, [false, false])]
-    {
+    for (calls, expected) in [(660, [true, true]), (500, [false, true]), (500, [false, false])] {
         (0..calls).for_each(|n| flood.call(n % 10, PUT, &put("a", vec![])));
         assert_eq!(is_read(&mut flood), expected);
     }

@@ -165,7 +165,7 @@ fn requests_of_a_watch_stream_are_spread_over_turns_and_let_others_pass() {
     (0..2).for_each(|_| flood.turn());
     assert!(flood.watchers() < 5_000, "{}", flood.watchers());
     assert_eq!(flood.responses(modest).len(), 1);
-    (0..20).for_each(|_| flood.turn());
+    (0..60).for_each(|_| flood.turn());
     assert!((20_000..20_200).contains(&flood.responses(greedy).len()));
     flood.expect_turns_until(|it| it.responses(greedy).len() == 20_500);
     let ids = flood.responses(greedy).into_iter().map(|it| it.watch_id);
@@ -190,7 +190,7 @@ fn requests_of_a_stream_wait_while_its_responses_are_not_read() {
                 false => flood.repeat((0, stream), &LeaseKeepAliveRequest { id: i64::MAX }, 1_000),
             }
             sent += 1_000;
-            flood.turn();
+            (0..3).for_each(|_| flood.turn());
             flood.fixture.server.connections.get(flood.peers[0].id).unwrap().queued_total()
         };
         let unsent = (0..200).map(|_| send()).find(|it| *it >= 2 << 20).unwrap();
@@ -216,7 +216,8 @@ fn flood_of_renewals_waits_and_lets_those_of_others_pass() {
     };
     for sent in 1..=3 {
         flood.repeat(modest, &renewal, 1);
-        assert!(flood.expect_turns_until(|it| count(it, modest) == sent) <= 3);
+        let turns = flood.expect_turns_until(|it| count(it, modest) == sent);
+        assert!(turns <= 5, "{turns}");
         flood.expect_turns_until(|it| it.fixture.server.core.lease.keep_alives.len() < 4_000);
     }
     assert!(flood.time(0, RANGE, &get("a")) <= 3 && count(&flood, greedy[79]) < 1_000);
@@ -297,7 +298,7 @@ fn periodic_progress_notifications_go_on_when_earlier_ones_have_been_read() {
     let stream = flood.stream(0, WATCH);
     for _ in 0..WATCHERS / 1_000 {
         flood.repeat(stream, &create, 1_000);
-        flood.turn();
+        (0..3).for_each(|_| flood.turn());
     }
     flood.fixture.now_ms += 600_000;
     (0..40).for_each(|_| flood.fixture.turn());

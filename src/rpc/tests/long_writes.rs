@@ -83,7 +83,7 @@ fn puts_that_keep_a_large_value_count_with_its_size() {
     flood.time(0, PUT, &put("large", vec![1; 900_000]));
     flood.time(0, PUT, &keeping("small"));
     (0..50).for_each(|_| flood.call(0, PUT, &keeping("large")));
-    assert_eq!(flood.fixture.server.core.proposals.len(), 5);
+    assert_eq!(flood.fixture.server.core.proposals.len(), 3);
     flood.finish();
 }
 
@@ -177,9 +177,9 @@ fn long_writes_enter_the_log_one_by_one_behind_a_write_of_their_guard() {
     for (earlier, is_known_as_cheap, limits) in [
         (putting("guard"), true, 1..=1),
         (deleting("g", "h"), true, 1..=1),
-        (deleting("g", "guard"), true, 20..=48),
-        (putting("guard2"), true, 20..=48),
-        (putting("key/1"), true, 20..=48),
+        (deleting("g", "guard"), true, 10..=48),
+        (putting("guard2"), true, 10..=48),
+        (putting("key/1"), true, 10..=48),
         (putting("key/1"), false, 1..=16),
     ] {
         let mut flood = Flood::new(2);
@@ -196,7 +196,7 @@ fn long_writes_enter_the_log_one_by_one_behind_a_write_of_their_guard() {
 
 #[test]
 fn failing_compare_of_a_range_depends_only_on_the_keys_up_to_its_failure() {
-    for (earlier, limits) in [("key/!", 1..=1), ("key/5", 40..=48)] {
+    for (earlier, limits) in [("key/!", 1..=1), ("key/5", 20..=24)] {
         let mut flood = Flood::new(1);
         flood.fill(20_000, 0);
         let mut txn = comparing("key/", 127);
@@ -263,8 +263,8 @@ fn one_long_key_does_not_make_all_large_ranges_count_as_long() {
     flood.finish();
     flood.time(0, PUT, &put(&"z".repeat(8_000), Vec::new()));
     flood.time(0, TXN, &comparing("key/", 1));
-    (0..20).for_each(|_| flood.call(0, TXN, &comparing("key/", 1)));
-    assert_eq!(flood.fixture.server.core.proposals.len(), 20);
+    (0..9).for_each(|_| flood.call(0, TXN, &comparing("key/", 1)));
+    assert_eq!(flood.fixture.server.core.proposals.len(), 9);
 }
 
 #[test]

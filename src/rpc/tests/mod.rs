@@ -34,4 +34,5 @@ mod services;
 mod short_memory;
 mod slow_work;
 mod trio;
+mod turn_budget;
 mod workers;

@@ -55,6 +55,7 @@ fn streams_of_a_greedy_connection_are_refused() {
         let mut observe = |at: usize| {
             let Flood { fixture, peers, .. } = &mut flood;
             let stream = peers[at].call(fixture, "/v3electionpb.Election/Observe", &request);
+            fixture.turn();
             peers[at].take(fixture);
             peers[at].status(stream).1 != TOO_MANY
         };

@@ -9,7 +9,7 @@ use super::connection::{Protocol, StreamKey};
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::traffic::client::Client;
-use crate::rpc::{ConnId, Server, limits};
+use crate::rpc::{ConnId, Server};
 
 /// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,13 +89,9 @@ impl Server {
     }
 
     pub fn wants_read(&mut self, id: ConnId) -> bool {
-        let received = self.core.scheduler.received;
+        let (received, budget) = (self.core.scheduler.received, self.core.scheduler.budget);
         self.connections.get(id).is_some_and(|connection| {
-            let has_room = match connection.has_few_calls() {
-                true => received < limits::INPUT_COST_MAX,
-                false => received < limits::BUSY_INPUT_COST_MAX,
-            };
-            has_room && connection.wants_read()
+            received < budget.input(connection.has_few_calls()) && connection.wants_read()
         })
     }
 

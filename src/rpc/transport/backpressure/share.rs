@@ -28,6 +28,11 @@ impl Total {
         self.0.used.get().0
     }
 
+    /// The number of connections that have any bytes.
+    pub fn holders(&self) -> usize {
+        self.0.used.get().1
+    }
+
     /// What one connection may add at once: an equal part of the limit, or a `parts`-th of what is left of twice the limit.
     pub fn step(&self, parts: usize) -> usize {
         let (limit, (sum, holders)) = (self.0.limit.get(), self.0.used.get());

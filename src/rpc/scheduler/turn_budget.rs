@@ -1,0 +1,47 @@
+//! The work that one turn may do.
+//!
+//! A request takes several turns, and on several members, so the turns of a flood should be short. But each turn also visits
+//! all connections that wait, and with hundreds of them short turns would cost a fifth of the throughput. So the budget grows with
+//! their number.
+
+use crate::rpc::limits::{INPUT_COST_MAX, TURN_COST, WRITE_WINDOW_COST};
+
+const READS_COST_MIN: u64 = TURN_COST / 3;
+/// Smaller batches of entries cost more than 10 % of the throughput of transactions.
+const APPLY_COST_MIN: u64 = TURN_COST / 2;
+/// The budget for each busy connection. Visiting one costs a few percent of this.
+const CONNECTION_COST: u64 = 10_000;
+
+#[derive(Clone, Copy)]
+pub struct TurnBudget {
+    /// The cost of reads and streams.
+    pub reads: u64,
+}
+
+impl Default for TurnBudget {
+    fn default() -> TurnBudget {
+        TurnBudget::for_connections(0)
+    }
+}
+
+impl TurnBudget {
+    pub fn for_connections(busy: usize) -> TurnBudget {
+        TurnBudget { reads: (busy as u64 * CONNECTION_COST).clamp(READS_COST_MIN, TURN_COST) }
+    }
+
+    /// The cost of a batch of entries.
+    pub fn apply(self) -> u64 {
+        self.reads.max(APPLY_COST_MIN)
+    }
+
+    /// The cost of the open proposals. It holds three batches: one is written, one is applied, and one is collected.
+    pub fn write_window(self) -> u64 {
+        WRITE_WINDOW_COST / TURN_COST * self.apply()
+    }
+
+    /// The cost of the input before the turn at which a connection is no longer read. The last third is for modest ones.
+    pub fn input(self, is_modest: bool) -> u64 {
+        let all = INPUT_COST_MAX / TURN_COST * self.reads;
+        if is_modest { all } else { all / 3 * 2 }
+    }
+}
