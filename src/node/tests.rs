@@ -598,6 +598,32 @@ fn auto_defragmentation_shrinks_a_mostly_unused_file() {
 }
 
 #[test]
+fn defragmentation_ends_although_writes_add_more_leaves_in_a_turn_than_a_slice_packs() {
+    let [long, short] = [10, 1].map(|turn_ms| {
+        let mut fixture = Fixture::new();
+        fixture.settle();
+        let (mut ticket, mut turns) = (None, 0);
+        while ticket.is_none_or(|it| !fixture.node().defragmented(it)) {
+            for key in fixture.node().pending_proposals()..256 {
+                fixture.put(&format!("k{key}"), &"x".repeat(1000));
+            }
+            fixture.now_ms -= 10 - turn_ms;
+            fixture.turn();
+            fixture.start_log_ops();
+            fixture.finish_log_write();
+            let applied = fixture.node().applier.applied_index();
+            fixture.node().background.checkpoint.hurry_to(applied);
+            (0..20).for_each(|_| fixture.store_op());
+            ticket = ticket.or_else(|| (turns == 40).then(|| fixture.node().start_defragment()));
+            turns += 1;
+            assert!(turns < 600, "it does not end: {:?}", fixture.node().defrag_counts());
+        }
+        turns - 40
+    });
+    assert!(2 * long < short, "long turns have more slices: {long} and {short} turns");
+}
+
+#[test]
 fn defragmentation_gives_up_when_a_long_running_reader_keeps_old_pages_in_use() {
     let mut fixture = Fixture::new();
     fixture.settle();

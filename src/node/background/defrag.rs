@@ -7,12 +7,15 @@
 //! last run left behind.
 
 use crate::apply::Applier;
-use crate::store::{Corruption, DefragState, PackPosition, Store};
+use crate::store::{Corruption, DefragState, PAGE_SIZE, PackPosition, Store};
 
 use super::checkpoint::CheckpointPolicy;
 
 /// Number of B-tree leaves that one defragmentation step inspects or repacks. A step takes about 200 microseconds.
 const LEAVES_PER_SLICE: u32 = 24;
+/// Packing ends after this many visits for each page that was in use at its beginning, because clients may add leaves faster.
+/// A leaf that is repacked takes about two visits.
+const VISITS_PER_PAGE: u64 = 3;
 /// Number of pages that one defragmentation step moves towards the start of the store file.
 const PAGES_PER_SLICE: u32 = 16;
 /// Maximum number of rounds in one defragmentation. A round moves pages and then waits for a checkpoint. The old
@@ -99,6 +102,8 @@ struct LastRun {
 pub struct Defrag {
     threshold_percent: u64,
     stage: Stage,
+    /// The visits of leaves that packing has left.
+    visits: u64,
     rounds: u32,
     wanted: u64,
     /// The highest ticket number whose defragmentation has finished. Each defragmentation request (`request_run`) gets
@@ -123,6 +128,7 @@ impl Defrag {
         Defrag {
             threshold_percent: threshold_percent.into(),
             stage: Stage::Idle,
+            visits: 0,
             rounds: 0,
             wanted: 0,
             met: 0,
@@ -148,11 +154,16 @@ impl Defrag {
         self.met >= ticket
     }
 
+    /// Whether a request waits for a defragmentation.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.wanted > self.met
+    }
+
     /// Whether a defragmentation has work that it can do now, without waiting for a checkpoint.
     pub fn is_moving(&self) -> bool {
         match self.stage {
             Stage::Packing(_) | Stage::Moving => true,
-            Stage::Idle => self.wanted > self.met,
+            Stage::Idle => self.is_awaited(),
             Stage::Settling { .. } => false,
         }
     }
@@ -177,8 +188,7 @@ impl Defrag {
     ) -> Result<(), Corruption> {
         match &mut self.stage {
             Stage::Idle => {
-                let demanded = self.wanted > self.met;
-                if demanded {
+                if self.is_awaited() {
                     self.begin(&applier.store, true);
                 } else if self.threshold_percent > 0 && now_ms >= self.next_check_ms {
                     self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
@@ -199,7 +209,8 @@ impl Defrag {
             Stage::Packing(at) => {
                 let progress = applier.store.pack_step(at, LEAVES_PER_SLICE)?;
                 self.counts.packed_pages += u64::from(progress.saved_pages);
-                if progress.wrapped {
+                self.visits = self.visits.saturating_sub(progress.visited_pages.into());
+                if progress.wrapped || self.visits == 0 {
                     self.packed_fill = Some(fill(&applier.store));
                     self.stage = Stage::Moving;
                 }
@@ -231,6 +242,7 @@ impl Defrag {
     fn begin(&mut self, store: &Store, pack: bool) {
         // Requests that arrive later need another run, because this one may already have passed their pages.
         self.running_for = self.wanted;
+        self.visits = VISITS_PER_PAGE * store.in_use_bytes() / PAGE_SIZE as u64;
         self.rounds = 0;
         self.settled = 0;
         self.file_before = store.file_len();

@@ -37,6 +37,8 @@ use periodic_checks::PeriodicChecks;
 /// Time without any applied log entry after which the node counts as idle. Background work, such as compaction, runs at
 /// full speed on an idle node.
 const IDLE_AFTER_MS: u64 = 50;
+/// The most slices of a requested defragmentation in one turn. It gets one for each millisecond.
+const AWAITED_SLICES_MAX: u64 = 8;
 /// Lower and upper bound on the extra work that a running MVCC compaction does per event-loop iteration to keep up with
 /// writes, in key versions. Between the bounds, the compaction processes as many versions as clients have just written.
 /// Clients rarely write more than the upper bound in one iteration, and compacting that many takes a few milliseconds.
@@ -178,14 +180,19 @@ impl Node {
         let background = &mut self.background;
         // Skip a corrupt store: changing it reads pages first, and a corrupt page found there ends the process.
         if (idle || now_ms > background.last_slice_ms) && !may_be_damaged {
-            background.last_slice_ms = now_ms;
+            let passed_ms =
+                now_ms - std::mem::replace(&mut background.last_slice_ms, now_ms).min(now_ms);
             // Compaction goes first, because it frees the pages that a defragmentation can then fill.
             if self.applier.mvcc.compaction_pending() {
                 if background.checkpoint.allows_background_work(&self.applier.store) {
                     self.compact(COMPACTION_SLICE)?;
                 }
             } else {
-                self.defragment(now_ms, idle)?;
+                // A flood makes turns long, and must not take the share of a client that waits.
+                let most = if background.defrag.is_awaited() { AWAITED_SLICES_MAX } else { 1 };
+                for _ in 0..passed_ms.clamp(1, most) {
+                    self.defragment(now_ms, idle)?;
+                }
             }
         }
         let store = &self.applier.store;
