@@ -199,7 +199,7 @@ impl Auth {
         }
         let user = self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
         if self.is_enabled {
-            self.losses.note(&request.name, user.readable(), &[]);
+            self.losses.note(&request.name, user.readable(), &Default::default());
         }
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });

@@ -8,7 +8,12 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 
-use super::permissions::{ALL_KEYS, Interval, difference};
+use super::permissions::{ALL_KEYS, Interval, Intervals, difference};
+
+/// A loss of more ranges is noted as the ranges that are left, which needs no copy. A role can have thousands of both ranges and users.
+const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
+/// Each check visits all such losses of its user, so further ones are copied.
+const LEFT_MAX: usize = if cfg!(test) { 2 } else { 8 };
 
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -20,9 +25,13 @@ pub(crate) struct Losses {
     users: BTreeMap<String, Lost>,
 }
 
-/// Disjoint ranges by their start, each with its end and the number of its last loss.
 #[derive(Default)]
-struct Lost(BTreeMap<Bytes, (Option<Bytes>, u64)>);
+struct Lost {
+    /// Disjoint ranges by their start, each with its end and the number of its last loss.
+    ranges: BTreeMap<Bytes, (Option<Bytes>, u64)>,
+    /// Further losses: the number of each, and what the user could still read.
+    left: Vec<(u64, Intervals)>,
+}
 
 impl Losses {
     pub fn count(&self) -> u64 {
@@ -48,32 +57,32 @@ impl Losses {
     pub fn forget(&mut self, checked: u64) {
         self.checked = checked;
         let keeps_names = self.has_enabled(0);
-        self.users.retain(|_, Lost(ranges)| {
+        self.users.retain(|_, Lost { ranges, left }| {
             ranges.retain(|_, (_, number)| *number > checked);
-            keeps_names || !ranges.is_empty()
+            left.retain(|(number, _)| *number > checked);
+            keeps_names || !ranges.is_empty() || !left.is_empty()
         });
     }
 
     /// Notes that `user`, who could read `before`, can now read `after`.
-    pub(super) fn note(&mut self, user: &str, before: &[Interval], after: &[Interval]) {
-        let ranges = difference(before, after);
-        if !ranges.is_empty() {
+    pub(super) fn note(&mut self, user: &str, before: &[Interval], after: &Intervals) {
+        if !before.iter().all(|(start, end)| after.contain(start, end.as_deref())) {
             let mut lost = self.take(user);
             self.count += 1;
-            ranges.into_iter().for_each(|range| lost.add(range, self.count));
+            lost.note(before, after, self.count);
             self.users.insert(user.to_owned(), lost);
         }
     }
 
-    /// Notes that authentication is enabled. `users` are all users, each with the ranges that it may read.
+    /// Notes that authentication is enabled. `users` are all users, each with the ranges that it may read unless it is root.
     pub(super) fn note_enabled<'u>(
         &mut self,
-        users: impl Iterator<Item = (&'u str, &'u [Interval])>,
+        users: impl Iterator<Item = (&'u str, Option<&'u Intervals>)>,
     ) {
         let number = self.count + 1;
         let users = users.map(|(name, readable)| {
             let mut lost = self.take(name);
-            difference(&ALL_KEYS, readable).into_iter().for_each(|range| lost.add(range, number));
+            readable.into_iter().for_each(|it| lost.note(&ALL_KEYS, it, number));
             (name.to_owned(), lost)
         });
         (self.users, self.count, self.enabled) = (users.collect(), number, number);
@@ -81,37 +90,50 @@ impl Losses {
 
     fn take(&mut self, user: &str) -> Lost {
         self.users.remove(user).unwrap_or_else(|| {
-            let all = self.has_enabled(0).then_some((Bytes::new(), (None, self.enabled)));
-            Lost(all.into_iter().collect())
+            let all = self.has_enabled(0).then(|| (self.enabled, Intervals::default()));
+            Lost { left: all.into_iter().collect(), ..Lost::default() }
         })
     }
 
     /// Whether `user` has an unchecked loss of a key in `range` that follows the first `since` losses.
     pub(super) fn has_lost(&self, user: &str, range: impl Fn() -> Interval, since: u64) -> bool {
-        let Some(Lost(ranges)) = self.users.get(user) else { return self.has_enabled(since) };
+        let Some(Lost { ranges, left }) = self.users.get(user) else {
+            return self.has_enabled(since);
+        };
         let (start, end) = range();
         let below = ranges.range::<Bytes, _>((Unbounded, end.as_ref().map_or(Unbounded, Excluded)));
         let mut overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, &start));
         overlapping.any(|(_, (_, number))| *number > since)
+            || left
+                .iter()
+                .any(|(number, it)| *number > since && !it.contain(&start, end.as_deref()))
     }
 }
 
 impl Lost {
+    fn note(&mut self, before: &[Interval], after: &Intervals, number: u64) {
+        let most = if self.left.len() < LEFT_MAX { COPIED_RANGES_MAX } else { usize::MAX };
+        match difference(before, after.as_slice(), most) {
+            Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
+            None => self.left.push((number, after.clone())),
+        }
+    }
+
     fn add(&mut self, (start, end): Interval, number: u64) {
         self.split_at(&start);
         end.iter().for_each(|end| self.split_at(end));
         let covered = (Included(start.clone()), end.clone().map_or(Unbounded, Excluded));
-        self.0.extract_if(covered, |_, _| true).for_each(drop);
-        self.0.insert(start, (end, number));
+        self.ranges.extract_if(covered, |_, _| true).for_each(drop);
+        self.ranges.insert(start, (end, number));
     }
 
     /// Splits the range that has `key` in its middle.
     fn split_at(&mut self, key: &Bytes) {
-        if let Some((_, (end, number))) = self.0.range_mut::<Bytes, _>(..key).next_back()
+        if let Some((_, (end, number))) = self.ranges.range_mut::<Bytes, _>(..key).next_back()
             && ends_after(end, key)
         {
             let rest = (end.replace(key.clone()), *number);
-            self.0.insert(key.clone(), rest);
+            self.ranges.insert(key.clone(), rest);
         }
     }
 }
@@ -139,6 +161,14 @@ mod tests {
         keys.chunk_by(|a, b| a + 1 == *b).map(|it| range(it[0], it[it.len() - 1] + 1)).collect()
     }
 
+    #[test]
+    fn large_loss_copies_no_ranges() {
+        let (mut losses, readable) = (Losses::default(), Intervals::of(ranges(0b10101)));
+        losses.note_enabled([("u", Some(&readable))].into_iter());
+        losses.note("u", readable.as_slice(), &Intervals::default());
+        assert!(losses.users["u"].ranges.is_empty());
+    }
+
     proptest! {
         #[test]
         fn losses_show_whether_a_range_was_readable_at_all_times(
@@ -148,10 +178,10 @@ mod tests {
         ) {
             let (mut losses, mut counts) = (Losses::default(), vec![0]);
             for [(was_enabled, before), (is_enabled, after)] in states.array_windows() {
-                let [before, now] = [before, after].map(|it| ranges(it.unwrap_or(0)));
+                let [before, now] = [before, after].map(|it| Intervals::of(ranges(it.unwrap_or(0))));
                 match (was_enabled, is_enabled) {
-                    (true, true) => losses.note("u", &before, &now),
-                    (false, true) => losses.note_enabled(after.map(|_| ("u", &now[..])).into_iter()),
+                    (true, true) => losses.note("u", before.as_slice(), &now),
+                    (false, true) => losses.note_enabled(after.map(|_| ("u", Some(&now))).into_iter()),
                     (_, false) => {}
                 }
                 counts.push(losses.count());

@@ -177,9 +177,10 @@ impl Auth {
             }
             // Another user of this name would have needed a deletion, an addition and a role.
             let same = now.filter(|_| has_password || self.revision < former.revision + 3);
-            if former.is_enabled && self.is_enabled {
-                let readable = same.as_deref().map_or(&[][..], User::readable);
-                self.losses.note(name, then.readable(), readable);
+            if former.is_enabled && self.is_enabled && !same.as_ref().is_some_and(|it| it.was_root)
+            {
+                let readable = same.as_ref().map(|it| it.permissions.read().clone());
+                self.losses.note(name, then.readable(), &readable.unwrap_or_default());
             }
             if let Some(same) = same {
                 same.added = then.added;
@@ -262,8 +263,12 @@ impl Auth {
     }
 
     fn note_enabled(&mut self) {
-        let users = self.users.iter().map(|(name, user)| (name.as_str(), user.readable()));
-        self.losses.note_enabled(users.inspect(|(_, it)| self.visited += 1 + it.len() as u64));
+        self.visited += self.users.len() as u64;
+        let users = self
+            .users
+            .iter()
+            .map(|(name, user)| (name.as_str(), (!user.was_root).then(|| user.permissions.read())));
+        self.losses.note_enabled(users);
     }
 
     /// Returns the end of the contiguous range starting at `key` on which `who` has `right`; `None` means unbounded.
@@ -338,7 +343,7 @@ impl Auth {
         let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
         let is_root = user.has_role(ROOT);
         if self.is_enabled && !is_root {
-            self.losses.note(name, user.readable(), permissions.readable());
+            self.losses.note(name, user.readable(), permissions.read());
         }
         (user.permissions, user.was_root) = (permissions, is_root);
     }

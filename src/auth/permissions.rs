@@ -3,6 +3,8 @@
 //! A permission covers one key (empty end), `[key, end)`, or all keys from `key` on (the end is one zero byte). A user
 //! has the union of the permissions of all their roles, so a range may be covered by several together.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use crate::proto::authpb::Permission;
@@ -54,6 +56,10 @@ impl Permissions {
 }
 
 impl Permissions {
+    pub(super) fn read(&self) -> &Intervals {
+        &self.read
+    }
+
     /// The sorted ranges that the user may read.
     pub(super) fn readable(&self) -> &[Interval] {
         &self.read.0
@@ -92,32 +98,36 @@ pub(super) fn interval(key: Bytes, range_end: Bytes) -> Interval {
     (key, end)
 }
 
-/// The parts of `all` that are not in `removed`. Both are sorted and disjoint.
-pub(super) fn difference(all: &[Interval], removed: &[Interval]) -> Vec<Interval> {
+/// The parts of `all` that are not in `removed`. Both are sorted and disjoint. `None` if there are more than `most`.
+pub(super) fn difference(
+    all: &[Interval],
+    removed: &[Interval],
+    most: usize,
+) -> Option<Vec<Interval>> {
     let (mut rest, mut removed) = (Vec::new(), removed.iter().peekable());
     'all: for (start, end) in all {
         let mut start = start;
         let is_before_end = |key: &Bytes| end.as_ref().is_none_or(|end| key < end);
         while let Some((from, until)) = removed.peek().filter(|(from, _)| is_before_end(from)) {
             if start < from {
-                rest.push((start.clone(), Some(from.clone())));
+                (rest.len() < most).then(|| rest.push((start.clone(), Some(from.clone()))))?;
             }
             // It may cover later intervals too.
             let Some(until) = until.as_ref().filter(|it| is_before_end(it)) else { continue 'all };
             start = start.max(until);
             removed.next();
         }
-        rest.push((start.clone(), end.clone()));
+        (rest.len() < most).then(|| rest.push((start.clone(), end.clone())))?;
     }
-    rest
+    Some(rest)
 }
 
 /// The key ranges that a user may read, or may write. They are sorted, and neither overlap nor touch.
-#[derive(Default)]
-struct Intervals(Vec<Interval>);
+#[derive(Clone, Default)]
+pub(super) struct Intervals(Arc<[Interval]>);
 
 impl Intervals {
-    fn of(mut intervals: Vec<Interval>) -> Intervals {
+    pub(super) fn of(mut intervals: Vec<Interval>) -> Intervals {
         intervals.sort_unstable();
         let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
         for (start, end) in intervals {
@@ -140,11 +150,15 @@ impl Intervals {
                 _ => merged.push((start, end)),
             }
         }
-        Intervals(merged)
+        Intervals(merged.into())
+    }
+
+    pub(super) fn as_slice(&self) -> &[Interval] {
+        &self.0
     }
 
     /// Whether one interval covers all of `[start, end)`. For an empty range, only `start` is checked.
-    fn contain(&self, start: &[u8], end: Option<&[u8]>) -> bool {
+    pub(super) fn contain(&self, start: &[u8], end: Option<&[u8]>) -> bool {
         match (self.around(start), end) {
             (None, _) | (Some((_, Some(_))), None) => false,
             (Some((_, None)), _) => true,
