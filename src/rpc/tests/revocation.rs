@@ -581,6 +581,19 @@ fn watcher_without_a_user_ends_when_authentication_is_enabled() {
 }
 
 #[test]
+fn client_whose_certificate_lacks_the_permission_may_log_in_when_authentication_is_enabled() {
+    let mut world = World::new();
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.fixture.server.secured(world.user.id, Some("no user"));
+    let stream = world.user.open(&mut world.fixture, "/etcdserverpb.Watch/Watch", &[]);
+    world.watch_on(stream, &["a"]);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["a"]);
+    assert!(world.watched(stream).iter().all(Vec::is_empty));
+    assert_eq!(world.user.status(stream).0, Some("14"));
+}
+
+#[test]
 fn stream_keeps_its_user_while_authentication_is_disabled() {
     let mut world = World::new();
     let stream = world.watch(&["a"]);

@@ -23,6 +23,9 @@ const CHECKS_PER_TURN: usize = 2_000;
 /// Keys of this length count as one more check.
 const CHECK_BYTES: usize = 4 << 10;
 
+/// The auth revision of a stream without a token. A token belongs to the user at its revision, and a certificate to any of its name.
+const BY_CERTIFICATE: u64 = u64::MAX;
+
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
@@ -107,14 +110,13 @@ struct Pass {
 }
 
 impl Core {
-    /// A token belongs to the user at its revision. A certificate belongs to any user of its name.
     fn stream_user(&mut self, credentials: &Credentials) -> Option<Box<Identity>> {
         let who = self.caller_of(credentials).ok()??;
-        let revision = if credentials.token.is_some() { who.revision } else { u64::MAX };
+        let revision = if credentials.token.is_some() { who.revision } else { BY_CERTIFICATE };
         Some(Box::new(Identity { revision, ..who }))
     }
 
-    /// Whether a watch stream has a user. Before its first watcher, this looks for one.
+    /// Whether a watch stream has a user. This looks for one before its first watcher, and once authentication is enabled.
     pub(super) fn has_stream_user(
         &mut self,
         connection: &mut Connection,
@@ -122,7 +124,7 @@ impl Core {
         credentials: &Credentials,
     ) -> bool {
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return false };
-        if call.who.is_none() && call.watchers.is_empty() {
+        if call.who.is_none() && (call.watchers.is_empty() || self.is_auth_enabled()) {
             call.who = self.stream_user(credentials);
         }
         call.who.is_some()
@@ -197,12 +199,16 @@ impl Core {
         rest
     }
 
-    /// Cancels a watcher that has lost its permission, unless it has ended. Without a user, its whole stream ends.
+    /// Cancels a watcher that has lost its permission, unless it has ended. If a login may help, its whole stream ends.
     pub(super) fn end_denied(&mut self, connections: &mut Connections, denial: Denial) {
         let Denial { stream: key, watch_id, next } = denial;
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
-        if call.who.is_none() {
+        // A client with a certificate may have a password too, for which it could not get a token yet.
+        let since = call.watchers.get(&watch_id).and_then(|it| it.guard.as_ref()).map(|it| it.0);
+        let is_enabled_since =
+            since.is_some_and(|it| self.node.applier.auth.losses.has_enabled(it));
+        if call.who.as_ref().is_none_or(|who| who.revision == BY_CERTIFICATE && is_enabled_since) {
             return match call.long {
                 // No trailers can be sent in the middle of a message.
                 Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
