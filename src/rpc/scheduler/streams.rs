@@ -251,7 +251,7 @@ impl Core {
         let Some((connection, stream)) = connections.stream(key) else {
             return Ok(SliceStatus::Finished);
         };
-        if connection.has_unread_responses(stream) || self.waits_for_login(connection, stream) {
+        if connection.has_unread_responses(stream) {
             return Ok(SliceStatus::Waits);
         }
         let Some(message) = connection.next_message(stream)? else {

@@ -550,28 +550,6 @@ fn watch_goes_on_when_users_are_loaded_again_after_an_unrelated_change() {
 }
 
 #[test]
-fn watch_with_a_jwt_from_a_member_that_is_ahead_begins_after_the_earlier_changes() {
-    for changes in [2, 0] {
-        let mut world = World::new();
-        let jwt = Arc::new(Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap());
-        let revision = world.fixture.server.node().applier.auth.revision() + 2;
-        world.token = jwt.sign(&Identity { user: "u".to_owned(), revision }, 0).unwrap();
-        world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(jwt);
-        let stream = world.watch(&["a"]);
-        if changes > 0 {
-            world.revoke_a();
-            world.settle();
-            world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "a", "b"));
-        } else {
-            world.fixture.now_ms += 10_000;
-            world.settle();
-        }
-        put_behind(&mut world, &["a"]);
-        assert_eq!(world.watched(stream), [vec![0], vec![]]);
-    }
-}
-
-#[test]
 fn streams_outlive_their_token() {
     let mut world = World::new();
     world.put("a/1");

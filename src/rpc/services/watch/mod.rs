@@ -88,8 +88,6 @@ pub struct WatchCall {
     pub tag: Tag,
     /// Its user, if it has one. That can be known before authentication is enabled.
     who: Option<Box<Identity>>,
-    /// The end of its wait for the login of that user.
-    login_wait_ms: Option<u64>,
     subscription: early_progress::Subscription,
 }
 
@@ -118,7 +116,6 @@ impl WatchCall {
             client: None,
             tag,
             who: None,
-            login_wait_ms: None,
             subscription: Default::default(),
         }
     }

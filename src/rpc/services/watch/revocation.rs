@@ -13,7 +13,7 @@ use crate::h2::StreamId;
 use crate::mvcc::watch::Recipient;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::rpc::Core;
-use crate::rpc::access::{Credentials, TokenKind, watch_reason};
+use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Call, Caller, Connection, Connections, StreamKey};
@@ -128,25 +128,6 @@ impl Core {
             call.who = self.stream_user(credentials);
         }
         call.who.is_some()
-    }
-
-    /// Whether the requests of a watch stream wait, because its JWT is newer than this member's users. The revocations that the
-    /// member has yet to apply are then older than the login. As with a simple token, they wait for the request timeout at most.
-    pub(crate) fn waits_for_login(
-        &mut self,
-        connection: &mut Connection,
-        stream: StreamId,
-    ) -> bool {
-        if !matches!(self.options.auth.tokens, TokenKind::Jwt(_)) {
-            return false;
-        }
-        let credentials = &connection.credentials(stream);
-        self.estimate(|core| _ = core.has_stream_user(connection, stream, credentials));
-        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return false };
-        let newer = self.node.applier.auth.revision() + 1..BY_CERTIFICATE;
-        let until_ms = self.now_ms + self.options.request_timeout_ms;
-        call.who.as_ref().is_some_and(|who| newer.contains(&who.revision))
-            && self.now_ms < *call.login_wait_ms.get_or_insert(until_ms)
     }
 
     /// The access of an Observe call that has just passed a permission check.
