@@ -298,6 +298,20 @@ fn revocations_delay_no_event_of_other_watchers() {
 }
 
 #[test]
+fn watcher_ends_within_a_second_although_iterations_are_long() {
+    let mut world = World::new();
+    let stream = world.watch(&[vec!["b"; 30_000], vec!["a"]].concat());
+    world.revoke_a();
+    for _ in 0..7 {
+        world.fixture.now_ms += 140;
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+    }
+    world.user.take(&mut world.fixture);
+    assert_eq!(world.watched(stream), [vec![], vec![30_000]]);
+}
+
+#[test]
 fn revocation_without_authentication_ends_no_watcher() {
     let mut world = World::new();
     let stream = world.watch(&["a", "b"]);

@@ -20,6 +20,9 @@ use crate::rpc::transport::connection::{Call, Caller, Connection, Connections, S
 
 /// The number of streams and watchers that one event-loop iteration checks. Cancelling that many takes about 2 ms.
 const CHECKS_PER_TURN: usize = 2_000;
+/// After a long iteration, it checks that many for each 10 ms, because a watcher must end within a second.
+const CHECKS_INTERVAL_MS: u64 = 10;
+const CHECKS_FACTOR_MAX: u64 = 25;
 /// Keys of this length count as one more check.
 const CHECK_BYTES: usize = 4 << 10;
 
@@ -103,6 +106,8 @@ pub struct Revocations {
 struct Pass {
     /// The number of losses at its beginning.
     losses: u64,
+    /// The time of its last step.
+    step_ms: u64,
     /// The last stream that it has checked.
     last: Option<StreamKey>,
     /// A stream that it has checked only up to a watch ID.
@@ -148,9 +153,12 @@ impl Core {
         if !losses.has_unchecked() {
             return false;
         }
-        let new = Pass { losses: losses.count(), last: None, rest: None };
+        let new = Pass { losses: losses.count(), step_ms: self.now_ms, last: None, rest: None };
         let mut pass = self.watch.revocations.pass.take().unwrap_or(new);
-        let mut checks = CHECKS_PER_TURN;
+        let passed_ms =
+            self.now_ms.saturating_sub(std::mem::replace(&mut pass.step_ms, self.now_ms));
+        let factor = (passed_ms / CHECKS_INTERVAL_MS).clamp(1, CHECKS_FACTOR_MAX);
+        let mut checks = CHECKS_PER_TURN * factor as usize;
         while checks > 0 {
             let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
             let Some(&key) = self.watch.revocations.streams.range(after).next() else {
