@@ -176,7 +176,9 @@ impl Auth {
                 self.tokens.drop_user(name);
             }
             // Another user of this name would have needed a deletion, an addition and a role.
-            let same = now.filter(|_| has_password || self.revision < former.revision + 3);
+            // `root` cannot be deleted while authentication is enabled.
+            let is_same = has_password || self.revision < former.revision + 3 || name == ROOT;
+            let same = now.filter(|_| is_same);
             if former.is_enabled && self.is_enabled && !same.as_ref().is_some_and(|it| it.was_root)
             {
                 let readable = same.as_ref().map(|it| it.permissions.read().clone());

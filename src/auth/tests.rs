@@ -336,6 +336,18 @@ fn tokens_survive_snapshot_install_unless_user_or_password_changed() {
 }
 
 #[test]
+fn root_loses_nothing_by_a_snapshot_with_new_passwords() {
+    let mut fixture = Fixture::enabled();
+    let reopened = fixture.reopened();
+    let former = std::mem::replace(&mut fixture.auth, reopened);
+    let (root, since) = (former.root().unwrap(), former.losses.count());
+    fixture.do_all(["root", "alice", "root"].map(|name| change_password(name, "")));
+    let mut arrived = fixture.reopened();
+    arrived.take_tokens(former);
+    assert!(!arrived.has_lost(&root, since, (b"a", b"")));
+}
+
+#[test]
 fn user_without_password_cannot_authenticate() {
     let mut fixture = Fixture::enabled();
     fixture.do_all([add_user("silent", true)]);
