@@ -12,8 +12,8 @@ const TRICKLE_BURST_MS: u64 = 16;
 const COSTLY_TRICKLE_PER_MS: u64 = 4_000;
 /// The work of one write holds back the next one for 50 ms at most, because that may belong to another client.
 const TRICKLE_WORK_MAX: u64 = 50 * COSTLY_TRICKLE_PER_MS;
-/// However late the proposals are, there is room for 250 puts. The upper bound exceeds the cost of all puts that can be open.
-const DELAY_LIMIT: DelayLimit = DelayLimit::new(1_000_000..=64_000_000);
+/// However late the proposals are, there is room for 500 puts. The upper bound exceeds the cost of all puts that can be open.
+const DELAY_LIMIT: DelayLimit = DelayLimit::new(2_000_000..=64_000_000);
 /// Without an outcome for this long, the open proposals may be lost, and must not keep others out.
 const SILENCE_MS: u64 = 100;
 

@@ -165,8 +165,9 @@ fn modest_write_passes_a_flood_of_small_costly_or_large_writes() {
 /// Keeps `calls` puts open for 60 turns that take `ms_per_100` more for 100 open proposals. Returns the most open proposals in the last ten.
 fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, ms_per_100: u64) -> usize {
     let open = (0..60).map(|_| {
+        let connections = flood.peers.len();
         (flood.open.len()..calls)
-            .for_each(|n| flood.call(n % 4, PUT, &put("flood", vec![1; value_bytes])));
+            .for_each(|n| flood.call(n % connections, PUT, &put("flood", vec![1; value_bytes])));
         flood.fixture.now_ms +=
             ms_per_100 * flood.fixture.server.node().pending_proposals() as u64 / 100;
         flood.turn();
@@ -177,10 +178,11 @@ fn open_proposals(flood: &mut Flood, calls: usize, value_bytes: usize, ms_per_10
 
 #[test]
 fn fewer_writes_enter_the_log_while_applying_is_slower_than_estimated() {
-    let mut flood = Flood::new(4);
+    // Enough connections for the largest window.
+    let mut flood = Flood::new(400);
     flood.time(0, PUT, &put("first", vec![]));
-    let [slow, fast] = [2, 0].map(|ms| open_proposals(&mut flood, 4_000, 0, ms));
-    assert!(slow < 750 && fast > 900, "{slow} {fast}");
+    let [slow, fast] = [1, 0].map(|ms| open_proposals(&mut flood, 4_000, 0, ms));
+    assert!(slow < 1_500 && fast > 1_800, "{slow} {fast}");
 }
 
 #[test]
