@@ -1,15 +1,15 @@
 //! The work that one turn may do.
 //!
 //! A request takes several turns, and on several members, so the turns of a flood should be short. But each turn also visits
-//! all connections that wait, and with hundreds of them short turns would cost a fifth of the throughput. So the budget grows with
+//! all connections that wait, and with thousands of them short turns would cost much of the throughput. So the budget grows with
 //! their number.
 
 use crate::rpc::limits::{INPUT_COST_MAX, TURN_COST, WRITE_WINDOW_COST};
 
 const READS_COST_MIN: u64 = TURN_COST / 3;
-/// Smaller batches of entries cost more than 10 % of the throughput of transactions.
+/// Chosen higher than that of reads, because each batch of entries costs a commit.
 const APPLY_COST_MIN: u64 = TURN_COST / 2;
-/// The budget for each busy connection. Visiting one costs a few percent of this.
+/// The budget for each busy connection. Chosen so that 300 of them get the full budget.
 const CONNECTION_COST: u64 = 10_000;
 
 #[derive(Clone, Copy)]
