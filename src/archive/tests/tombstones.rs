@@ -146,6 +146,23 @@ fn segment_of_a_clock_that_was_ahead_leaves_no_branch_when_its_range_expires() {
 }
 
 #[test]
+fn entries_whose_snapshot_has_failed_expire_together_although_a_clock_was_ahead() {
+    let (root, mut names) = (Point::root(10, 1), Names::run(40, 130, 10));
+    names.add(SegmentName { from: root, ..segment(10, 20, 2) });
+    names.add(Annotation { at: root, ..annotation(10, 2, 10..10, Event::Start) });
+    // The clock of the next writer is a minute ahead, until after its first snapshot.
+    names.0.remove(&snapshot(40).to_string());
+    names.add(SegmentName { first_ms: 81_000, last_ms: 100_000, ..segment(20, 40, 3) });
+    names.add(SnapshotName { ms: 100_000, writer: 3, ..snapshot(40) });
+    let counts = [3_600, 85, 20].map(|seconds| {
+        names.prune(point(130, 0), 130_000, seconds * 1_000);
+        assert_eq!(failures(&names), [""; 0], "{seconds}");
+        names.timeline().segments.iter().filter(|it| it.to.index <= 40).count()
+    });
+    assert_eq!(counts, [2, 2, 0]);
+}
+
+#[test]
 fn locked_segment_before_the_first_snapshot_lacks_nothing() {
     let mut names = archive();
     names.prune(point(90, 0), 90_000, 60_000);
