@@ -595,6 +595,23 @@ fn watcher_without_a_user_ends_when_authentication_is_enabled() {
 }
 
 #[test]
+fn watcher_with_the_options_of_the_grpc_proxy_is_cancelled_when_authentication_is_enabled() {
+    let mut fixture = Fixture::ready();
+    let (root, user) = (fixture.connect(), fixture.connect());
+    let mut world = World { fixture, root, user, token: String::new() };
+    let stream = world.watch(&[]);
+    let (key, progress_notify, prev_kv) = ("a".into(), true, true);
+    let create = pb::WatchCreateRequest { key, progress_notify, prev_kv, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, stream, &request, false);
+    world.settle();
+    world.fixture.secure();
+    world.settle();
+    put_behind(&mut world, &["a"]);
+    assert_eq!((world.watched(stream), ends(&world, stream)), ([vec![], vec![0]], vec![(1, 2)]));
+}
+
+#[test]
 fn client_whose_certificate_lacks_the_permission_may_log_in_when_authentication_is_enabled() {
     let mut world = World::new();
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});

@@ -96,6 +96,7 @@ struct Watching {
     /// because its next revision was compacted. The watch ID then stays in use until the client sends a cancel request.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
+    prev_kv: bool,
     bytes: u32,
     /// If the stream has a user: the number of losses at the creation, and a copy of the keys, because the hub is borrowed
     /// while it sends events.
@@ -381,8 +382,8 @@ impl Core {
         let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
         self.watch.hub.set_owner(slot, Owner { user, connection });
-        let watching =
-            Watching { slot: Some(slot), progress_notify: create.progress_notify, bytes, guard };
+        let (progress_notify, prev_kv) = (create.progress_notify, create.prev_kv);
+        let watching = Watching { slot: Some(slot), progress_notify, prev_kv, bytes, guard };
         call.bytes += bytes as usize;
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.

@@ -212,20 +212,27 @@ impl Core {
         let Denial { stream: key, watch_id, next } = denial;
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        let Some(watching @ &Watching { slot: Some(slot), bytes, .. }) =
+            call.watchers.get(&watch_id)
+        else {
+            return;
+        };
+        let losses = &self.node.applier.auth.losses;
+        let is_enabled_since = watching.guard.as_ref().is_some_and(|it| losses.has_enabled(it.0));
         // A client with a certificate may have a password too, for which it could not get a token yet.
-        let since = call.watchers.get(&watch_id).and_then(|it| it.guard.as_ref()).map(|it| it.0);
-        let is_enabled_since =
-            since.is_some_and(|it| self.node.applier.auth.losses.has_enabled(it));
-        if call.who.as_ref().is_none_or(|who| who.revision == BY_CERTIFICATE && is_enabled_since) {
+        let lacks_token =
+            call.who.as_ref().is_none_or(|who| who.revision == BY_CERTIFICATE && is_enabled_since);
+        // The proxy would resume without a token, and keep the refusal from its clients. It watches with both options, and only
+        // one of its connections has the key that identifies it.
+        let may_be_proxy =
+            connection.is_grpc_proxy || (watching.progress_notify && watching.prev_kv);
+        if lacks_token && !may_be_proxy {
             return match call.long {
                 // No trailers can be sent in the middle of a message.
                 Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
                 None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
             };
         }
-        let Some(&Watching { slot: Some(slot), bytes, .. }) = call.watchers.get(&watch_id) else {
-            return;
-        };
         call.watchers.remove(&watch_id);
         call.bytes -= bytes as usize;
         connection.key_bytes -= bytes as usize;
