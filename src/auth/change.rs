@@ -320,12 +320,14 @@ impl Auth {
         let key = [ROLE, name.as_bytes()].concat();
         self.records.push(Record { key, value: None });
         // Otherwise a later role of the same name would give its permissions to these users.
-        for user in self.holders(name) {
-            if let Some(user) = self.users.get_mut(&user) {
+        let holders = self.holders(name);
+        for user in &holders {
+            if let Some(user) = self.users.get_mut(user) {
                 user.stored.roles.retain(|granted| granted != name);
             }
-            self.save_user(&user);
+            self.record_user(user);
         }
+        self.refresh(&holders);
         self.commit();
         tracing::info!(role_name = name, "deleted a role");
         Ok(())
@@ -353,7 +355,11 @@ impl Auth {
     }
 
     fn save_user(&mut self, name: &str) {
-        self.refresh(name);
+        self.refresh(&[name]);
+        self.record_user(name);
+    }
+
+    fn record_user(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
         let key = [USER, name.as_bytes()].concat();
         self.records.push(Record { key, value: Some(user.stored.encode_to_vec()) });
@@ -367,7 +373,8 @@ impl Auth {
 
     /// Updates the merged permissions that each user of `role` caches.
     pub(super) fn refresh_holders(&mut self, role: &str) {
-        self.holders(role).iter().for_each(|user| self.refresh(user));
+        let holders = self.holders(role);
+        self.refresh(&holders);
     }
 
     /// Completes a change to users, roles or auth settings: increments the auth revision, and queues the new revision

@@ -45,7 +45,7 @@ pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
 use losses::Losses;
-use permissions::{ALL_KEYS, Interval, Permissions};
+use permissions::{ALL_KEYS, Interval, Permissions, difference};
 
 /// The name of the root user and of the root role, which has all permissions.
 pub const ROOT: &str = "root";
@@ -159,7 +159,7 @@ impl Auth {
         self.tokens.set_enabled(self.is_enabled);
         // Permissions are computed only now, because a user may be loaded before their roles.
         let names: Vec<String> = self.users.keys().cloned().collect();
-        names.iter().for_each(|name| self.refresh(name));
+        self.refresh(&names);
     }
 
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
@@ -336,18 +336,25 @@ impl Auth {
         self.users.get(user).is_some_and(|user| user.has_role(role))
     }
 
-    /// Recomputes a user's cached permissions from their roles.
-    fn refresh(&mut self, name: &str) {
-        let Some(user) = self.users.get_mut(name) else { return };
-        // The root role can be granted without a record, so a role may be missing.
-        let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
-        let permissions = roles.flat_map(|role| &role.key_permission);
-        let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
-        let is_root = user.has_role(ROOT);
-        if self.is_enabled && !is_root {
-            self.losses.note(name, user.readable(), permissions.read());
+    /// Recomputes the cached permissions of users from their roles. Users with the same roles share them, because a role can
+    /// have thousands of both ranges and users. Such users must have had the same permissions before.
+    fn refresh(&mut self, names: &[impl AsRef<str>]) {
+        let mut known = BTreeMap::<Vec<String>, (Permissions, Vec<Interval>)>::new();
+        for name in names.iter().map(AsRef::as_ref) {
+            let Some(user) = self.users.get_mut(name) else { continue };
+            let is_root = user.has_role(ROOT);
+            let (permissions, lost) = known.entry(user.stored.roles.clone()).or_insert_with(|| {
+                // The root role can be granted without a record, so a role may be missing.
+                let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
+                let permissions = roles.flat_map(|role| &role.key_permission);
+                let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
+                let lost = (self.is_enabled && !is_root)
+                    .then(|| difference(user.readable(), permissions.readable(), usize::MAX));
+                (permissions, lost.flatten().unwrap_or_default())
+            });
+            self.losses.note(name, lost, permissions.read());
+            (user.permissions, user.was_root) = (permissions.clone(), is_root);
         }
-        (user.permissions, user.was_root) = (permissions, is_root);
     }
 }
 

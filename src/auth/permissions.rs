@@ -16,7 +16,7 @@ pub enum Right {
     Write,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Permissions {
     read: Intervals,
     write: Intervals,
@@ -104,7 +104,12 @@ pub(super) fn difference(
     removed: &[Interval],
     most: usize,
 ) -> Option<Vec<Interval>> {
-    let (mut rest, mut removed) = (Vec::new(), removed.iter().peekable());
+    // Skip what precedes `all`, which may be far shorter than `removed`.
+    let precedes = |(_, until): &Interval| {
+        until.as_ref().zip(all.first()).is_some_and(|(until, (start, _))| until <= start)
+    };
+    let (mut rest, mut removed) =
+        (Vec::new(), removed[removed.partition_point(precedes)..].iter().peekable());
     'all: for (start, end) in all {
         let mut start = start;
         let is_before_end = |key: &Bytes| end.as_ref().is_none_or(|end| key < end);

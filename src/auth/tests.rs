@@ -372,3 +372,23 @@ fn corrupt_auth_records_fail_to_load() {
         assert_eq!(Auth::default().load(key, value), Err(Damaged), "{key:?}");
     }
 }
+
+#[test]
+fn change_of_a_role_visits_its_ranges_once_for_all_users_with_the_same_roles() {
+    let mut fixture = Fixture::enabled();
+    fixture.do_all([add_role("other"), grant_permission("other", Type::Read, "k007", "")]);
+    fixture.do_all((0..100).map(|it| grant_permission("r", Type::Read, &format!("k{it:03}"), "")));
+    let names = Vec::from_iter((0..100).map(|it| format!("u{it}")));
+    fixture.do_all(names.iter().flat_map(|it| [add_user(it, false), grant_role(it, "r")]));
+    fixture.do_all([grant_role("u50", "other")]);
+    let (visited, since) = (fixture.auth.visited(), fixture.auth.losses.count());
+    fixture.do_all([revoke_permission("r", "k007", "")]);
+    assert!(fixture.auth.visited() - visited < 1_000);
+    for name in &names {
+        let who = fixture.who(name);
+        let lost = [b"k006", b"k007"].map(|key| fixture.auth.has_lost(&who, since, (key, b"")));
+        assert_eq!(lost, [false, name != "u50"], "{name}");
+        let readable = fixture.auth.readable(&who).unwrap().unwrap();
+        assert_eq!(readable.len(), 100 + usize::from(name == "u50"), "{name}");
+    }
+}
