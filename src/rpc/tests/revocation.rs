@@ -71,7 +71,9 @@ impl World {
     }
 
     fn open(&mut self, path: &str) -> u32 {
-        let stream = self.user.open(&mut self.fixture, path, &[(b"token", self.token.as_bytes())]);
+        let token: [(&[u8], &[u8]); 1] = [(b"token", self.token.as_bytes())];
+        let headers = if self.token.is_empty() { &[][..] } else { &token };
+        let stream = self.user.open(&mut self.fixture, path, headers);
         self.user.grant(&mut self.fixture, stream, 1 << 26);
         stream
     }
@@ -166,18 +168,29 @@ fn denial_has_the_first_missing_revision_as_its_compact_revision() {
     assert_eq!((world.watched(stream), ends(&world, stream)), ([vec![0], vec![0]], vec![(3, 4)]));
 }
 
+/// Opens a stream with a watcher that has the options of etcd's grpc-proxy.
+fn watch_as_proxy(world: &mut World, start_revision: i64) -> u32 {
+    let (stream, key, progress_notify, prev_kv) = (world.watch(&[]), "a".into(), true, true);
+    let create = pb::WatchCreateRequest {
+        key,
+        start_revision,
+        progress_notify,
+        prev_kv,
+        ..Default::default()
+    };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    world.user.message(&mut world.fixture, stream, &request, false);
+    world.settle();
+    stream
+}
+
 #[test]
 fn denial_has_a_future_header_revision_for_the_grpc_proxy() {
     let mut world = World::new();
-    let (own, start_revision) = (world.open("/etcdserverpb.Watch/Watch"), i64::MAX - 2);
-    let create =
-        pb::WatchCreateRequest { key: "__lostleader".into(), start_revision, ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    world.user.message(&mut world.fixture, own, &request, false);
-    let stream = world.watch(&["a"]);
+    let stream = watch_as_proxy(&mut world, 0);
     world.revoke_a();
     world.settle();
-    assert_eq!(ends(&world, stream), [(start_revision, 2)]);
+    assert_eq!(ends(&world, stream), [(i64::MAX - 2, 2)]);
 }
 
 #[test]
@@ -595,20 +608,24 @@ fn watcher_without_a_user_ends_when_authentication_is_enabled() {
 }
 
 #[test]
-fn watcher_with_the_options_of_the_grpc_proxy_is_cancelled_when_authentication_is_enabled() {
+fn grpc_proxy_that_resumes_without_a_user_gets_a_creation_and_a_compaction() {
     let mut fixture = Fixture::ready();
     let (root, user) = (fixture.connect(), fixture.connect());
     let mut world = World { fixture, root, user, token: String::new() };
-    let stream = world.watch(&[]);
-    let (key, progress_notify, prev_kv) = ("a".into(), true, true);
-    let create = pb::WatchCreateRequest { key, progress_notify, prev_kv, ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    world.user.message(&mut world.fixture, stream, &request, false);
-    world.settle();
+    let first = watch_as_proxy(&mut world, 0);
     world.fixture.secure();
     world.settle();
-    put_behind(&mut world, &["a"]);
-    assert_eq!((world.watched(stream), ends(&world, stream)), ([vec![], vec![0]], vec![(1, 2)]));
+    assert_eq!(world.user.status(first).0, Some("14"));
+    for (start, compacted) in [(1, 1), (0, 3)] {
+        let stream = watch_as_proxy(&mut world, start);
+        put_behind(&mut world, &["a"]);
+        let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+        let kinds = Vec::from_iter(all.iter().map(|it| (it.watch_id, it.created, it.canceled)));
+        assert_eq!(kinds, [(0, true, false), (0, false, true)]);
+        assert!(all[1].cancel_reason.ends_with("user name is empty"), "{all:?}");
+        assert_eq!(ends(&world, stream), [(i64::MAX - 2, compacted)]);
+    }
+    assert_eq!(world.fixture.server.core.watch.hub.len(), 0);
 }
 
 #[test]

@@ -295,8 +295,6 @@ pub struct Connection {
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
     pub(crate) key_bytes: usize,
-    /// Whether a watch request has shown that the client is etcd's grpc-proxy.
-    pub(crate) is_grpc_proxy: bool,
     /// The second of the last lease grant, and the number of grants in it.
     pub(super) grants: (u64, u32),
     /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request
@@ -708,7 +706,6 @@ impl Connections {
             kept_requests: CallShares::new(&self.kept_requests),
             large_responses: self.large_responses.share(),
             key_bytes: 0,
-            is_grpc_proxy: false,
             grants: (0, 0),
             needs_leader: BTreeSet::new(),
             deadlines: BTreeMap::new(),

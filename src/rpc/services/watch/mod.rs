@@ -4,6 +4,7 @@
 //! hub match new revisions against the watchers, and [`StreamSink`] queues the events on their streams.
 
 mod early_progress;
+mod grpc_proxy;
 mod revocation;
 
 pub use revocation::Access;
@@ -35,7 +36,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::encode::{Header, Message, decode};
-use crate::rpc::error::RpcError;
+use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
 use crate::rpc::streaming::large_watch::LargeWatchResponse;
@@ -96,7 +97,7 @@ struct Watching {
     /// because its next revision was compacted. The watch ID then stays in use until the client sends a cancel request.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
-    prev_kv: bool,
+    may_be_proxy: bool,
     bytes: u32,
     /// If the stream has a user: the number of losses at the creation, and a copy of the keys, because the hub is borrowed
     /// while it sends events.
@@ -276,7 +277,6 @@ impl Core {
         (call.client, call.tag) = (Some(connection.client.clone()), tag.of_client());
         let answer = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                connection.is_grpc_proxy |= revocation::is_from_grpc_proxy(&create);
                 Some(self.create_watch(credentials, call, key, create, bytes))
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
@@ -301,6 +301,12 @@ impl Core {
                 let error =
                     RpcError { code: grpc::Code::Aborted, message: control.cancel_reason.clone() };
                 self.audit_refusal(connection, stream, Method::Watch, &error);
+            }
+            let mut header = header;
+            if let Some(creation) = grpc_proxy::creation_before(&control) {
+                self.metrics.sent(Method::Watch, 1);
+                connection.send_message(stream, creation.message(&header));
+                header = self.header(grpc_proxy::END_REVISION);
             }
             self.metrics.sent(Method::Watch, 1);
             connection.send_message(stream, control.message(&header));
@@ -344,10 +350,19 @@ impl Core {
         if create.start_revision < 0 {
             return refused(COMPACTED);
         }
+        let may_be_proxy = grpc_proxy::may_have_sent(&create);
         let key = watch_key(create.key);
         // As in etcd, a denial does not end the stream.
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
-            return refusal(watch_reason(&denied).into());
+            let reason = watch_reason(&denied).into();
+            if may_be_proxy
+                && denied == error::USER_EMPTY
+                && let Ok(id) = call.choose_id(create.watch_id)
+            {
+                let next = self.node.applier.mvcc.current_revision() + 1;
+                return grpc_proxy::refusal(id, (create.start_revision, next), reason);
+            }
+            return refusal(reason);
         }
         let bytes = bytes.filter(|_| self.watch.hub.len() < limits::WATCHERS_MAX);
         let Some(bytes) = bytes.and_then(|it| u32::try_from(it).ok()) else {
@@ -382,8 +397,8 @@ impl Core {
         let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
         self.watch.hub.set_owner(slot, Owner { user, connection });
-        let (progress_notify, prev_kv) = (create.progress_notify, create.prev_kv);
-        let watching = Watching { slot: Some(slot), progress_notify, prev_kv, bytes, guard };
+        let progress_notify = create.progress_notify;
+        let watching = Watching { slot: Some(slot), progress_notify, may_be_proxy, bytes, guard };
         call.bytes += bytes as usize;
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::{Control, StreamSink, WatchCall, Watching};
+use super::{Control, StreamSink, WatchCall, Watching, grpc_proxy};
 use crate::auth::{Auth, Identity};
 use crate::grpc::Code;
 use crate::h2::StreamId;
 use crate::mvcc::watch::Recipient;
-use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use crate::proto::etcdserverpb::WatchResponse;
 use crate::rpc::Core;
 use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::error::{self, RpcError};
@@ -32,15 +32,6 @@ const BY_CERTIFICATE: u64 = u64::MAX;
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
-
-/// etcd's grpc-proxy watches this key from this revision, to notice the loss of the leader. It repeats that while it is refused.
-const PROXY_KEY: &[u8] = b"__lostleader";
-const PROXY_FUTURE_REVISION: i64 = i64::MAX - 2;
-
-pub(super) fn is_from_grpc_proxy(create: &WatchCreateRequest) -> bool {
-    // The proxy's namespace can precede the key.
-    create.start_revision == PROXY_FUTURE_REVISION && create.key.ends_with(PROXY_KEY)
-}
 
 /// The revision of an event, which is encoded as a field of a `WatchResponse`.
 pub(super) fn revision_of(event: &[u8]) -> i64 {
@@ -222,24 +213,20 @@ impl Core {
         // A client with a certificate may have a password too, for which it could not get a token yet.
         let lacks_token =
             call.who.as_ref().is_none_or(|who| who.revision == BY_CERTIFICATE && is_enabled_since);
-        // The proxy would resume without a token, and keep the refusal from its clients. It watches with both options, and only
-        // one of its connections has the key that identifies it.
-        let may_be_proxy =
-            connection.is_grpc_proxy || (watching.progress_notify && watching.prev_kv);
-        if lacks_token && !may_be_proxy {
+        if lacks_token {
             return match call.long {
                 // No trailers can be sent in the middle of a message.
                 Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
                 None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
             };
         }
+        let may_be_proxy = watching.may_be_proxy;
         call.watchers.remove(&watch_id);
         call.bytes -= bytes as usize;
         connection.key_bytes -= bytes as usize;
         self.watch.hub.cancel(slot);
-        let header = self.header(match connection.is_grpc_proxy {
-            // The proxy would join each new watch from a later revision to this ended one.
-            true => PROXY_FUTURE_REVISION,
+        let header = self.header(match may_be_proxy {
+            true => grpc_proxy::END_REVISION,
             false => (next - 1).min(self.watch.hub.notified()),
         });
         // Without a compact revision, the Go client drops its buffered events, reports no error, and can panic at the next
