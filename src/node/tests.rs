@@ -624,6 +624,53 @@ fn defragmentation_ends_although_writes_add_more_leaves_in_a_turn_than_a_slice_p
 }
 
 #[test]
+fn defragmentation_ends_after_few_checkpoints_if_writes_add_more_than_it_could_free() {
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    let (mut ticket, mut turns, mut marks) = (None, 0, std::collections::BTreeSet::new());
+    while ticket.is_none_or(|it| !fixture.node().defragmented(it)) {
+        // Each put changes another leaf of the index, and adds to the history.
+        for nth in fixture.node().pending_proposals()..256 {
+            let key = (turns * 256 + nth) * 97 % 20_000;
+            fixture.put(&format!("{key:x<500}"), &"x".repeat(1000));
+        }
+        fixture.turn();
+        fixture.start_log_ops();
+        fixture.finish_log_write();
+        let applied = fixture.node().applier.applied_index();
+        fixture.node().background.checkpoint.hurry_to(applied);
+        (0..30).for_each(|_| fixture.store_op());
+        ticket = ticket.or_else(|| (turns == 40).then(|| fixture.node().start_defragment()));
+        if ticket.is_some() {
+            marks.insert(fixture.node().applier.store.durable_mark());
+        }
+        turns += 1;
+    }
+    assert_eq!(fixture.node().defrag_counts().exhausted, 1);
+    assert!(marks.len() < 12, "{} checkpoints", marks.len());
+}
+
+#[test]
+fn defragmentation_ends_although_each_turn_brings_a_compaction() {
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    let (mut ticket, mut turns) = (None, 0);
+    while ticket.is_none_or(|it| !fixture.node().defragmented(it)) {
+        fixture.puts(1);
+        let revision = fixture.node().applier.mvcc.current_revision();
+        let request = CompactionRequest { revision, physical: false };
+        fixture.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
+        fixture.turn();
+        fixture.start_log_ops();
+        fixture.finish_log_write();
+        (0..20).for_each(|_| fixture.store_op());
+        ticket = ticket.or_else(|| (turns == 10).then(|| fixture.node().start_defragment()));
+        turns += 1;
+        assert!(turns < 400, "it does not end");
+    }
+}
+
+#[test]
 fn defragmentation_gives_up_when_a_long_running_reader_keeps_old_pages_in_use() {
     let mut fixture = Fixture::new();
     fixture.settle();

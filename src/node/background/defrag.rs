@@ -77,7 +77,8 @@ pub struct DefragCounts {
     pub returned_bytes: u64,
     /// Number of defragmentations that ended because nothing was left to do.
     pub done: u64,
-    /// Number of defragmentations that stopped early, because they had used all `ROUNDS_MAX` rounds of moving pages.
+    /// Number of defragmentations that stopped early, because they had used all `ROUNDS_MAX` rounds of moving pages, or
+    /// writes had added more than they could free.
     pub exhausted: u64,
     /// Number of defragmentations that gave up because readers of older store versions kept pages in use.
     pub pinned: u64,
@@ -114,6 +115,7 @@ pub struct Defrag {
     /// defragmentation ends when this reaches `CHECKPOINTS_TO_SHRINK`.
     settled: u32,
     file_before: u64,
+    extent_before: u64,
     /// The time since which the defragmentation has been blocked only by readers that keep old pages in use.
     pinned_since_ms: Option<u64>,
     next_check_ms: u64,
@@ -135,6 +137,7 @@ impl Defrag {
             running_for: 0,
             settled: 0,
             file_before: 0,
+            extent_before: 0,
             pinned_since_ms: None,
             next_check_ms: now_ms + CHECK_INTERVAL_MS,
             left: None,
@@ -245,7 +248,7 @@ impl Defrag {
         self.visits = VISITS_PER_PAGE * store.in_use_bytes() / PAGE_SIZE as u64;
         self.rounds = 0;
         self.settled = 0;
-        self.file_before = store.file_len();
+        (self.file_before, self.extent_before) = (store.file_len(), store.extent_bytes());
         self.pinned_since_ms = None;
         self.stage = if pack { Stage::Packing(PackPosition::default()) } else { Stage::Moving };
     }
@@ -256,9 +259,11 @@ impl Defrag {
             self.rounds += 1;
         }
         self.settled = if done { self.settled + 1 } else { 0 };
+        // Beside a flood each checkpoint leaves new holes, although the file can no longer get smaller than it was.
+        let is_outgrown = !done && store.in_use_bytes() > self.extent_before;
         if self.settled == CHECKPOINTS_TO_SHRINK {
             self.end(store, Reason::Done, now_ms);
-        } else if self.rounds >= ROUNDS_MAX {
+        } else if self.rounds >= ROUNDS_MAX || is_outgrown {
             self.end(store, Reason::Exhausted, now_ms);
         } else {
             self.stage = Stage::Moving;

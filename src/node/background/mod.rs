@@ -39,6 +39,8 @@ use periodic_checks::PeriodicChecks;
 const IDLE_AFTER_MS: u64 = 50;
 /// The most slices of a requested defragmentation in one turn. It gets one for each millisecond.
 const AWAITED_SLICES_MAX: u64 = 8;
+/// A requested defragmentation also waits for a compaction that begins this much later. Its client may have made that at another member.
+const COMPACTION_LAG_MS: u64 = 1_000;
 /// Lower and upper bound on the extra work that a running MVCC compaction does per event-loop iteration to keep up with
 /// writes, in key versions. Between the bounds, the compaction processes as many versions as clients have just written.
 /// Clients rarely write more than the upper bound in one iteration, and compacting that many takes a few milliseconds.
@@ -57,6 +59,10 @@ const KEPT_BYTES_MAX: u64 = 96 << 20;
 pub(super) struct Background {
     pub checkpoint: CheckpointPolicy,
     pub defrag: Defrag,
+    /// The time of the first slice after the last request for a defragmentation.
+    defrag_requested_ms: Option<u64>,
+    /// The revision of the last compaction that this request waits for.
+    defrag_after: i64,
     pub compactor: Compactor,
     pub checks: PeriodicChecks,
     /// Number of store operations in flight.
@@ -107,6 +113,8 @@ impl Background {
         Background {
             checkpoint: CheckpointPolicy::new(now_ms),
             defrag: Defrag::new(options.defrag_threshold_percent, now_ms),
+            defrag_requested_ms: None,
+            defrag_after: 0,
             compactor: Compactor::new(options.retention, now_ms),
             checks: PeriodicChecks::default(),
             store_ops_out: 0,
@@ -182,14 +190,22 @@ impl Node {
         if (idle || now_ms > background.last_slice_ms) && !may_be_damaged {
             let passed_ms =
                 now_ms - std::mem::replace(&mut background.last_slice_ms, now_ms).min(now_ms);
-            // Compaction goes first, because it frees the pages that a defragmentation can then fill.
-            if self.applier.mvcc.compaction_pending() {
-                if background.checkpoint.allows_background_work(&self.applier.store) {
-                    self.compact(COMPACTION_SLICE)?;
-                }
-            } else {
+            let is_compacting = self.applier.mvcc.compaction_pending();
+            if is_compacting && background.checkpoint.allows_background_work(&self.applier.store) {
+                self.compact(COMPACTION_SLICE)?;
+            }
+            // Compaction goes first, because it frees the pages that a defragmentation can then fill. A client does not wait
+            // for later ones, which may follow each other without a pause.
+            let Background { defrag, defrag_requested_ms, defrag_after, .. } = &mut self.background;
+            let (is_awaited, revisions) = (defrag.is_awaited(), self.applier.mvcc.revisions());
+            if is_awaited
+                && now_ms <= *defrag_requested_ms.get_or_insert(now_ms) + COMPACTION_LAG_MS
+            {
+                *defrag_after = revisions.compact;
+            }
+            if !is_compacting || (is_awaited && revisions.removed >= *defrag_after) {
                 // A flood makes turns long, and must not take the share of a client that waits.
-                let most = if background.defrag.is_awaited() { AWAITED_SLICES_MAX } else { 1 };
+                let most = if is_awaited { AWAITED_SLICES_MAX } else { 1 };
                 for _ in 0..passed_ms.clamp(1, most) {
                     self.defragment(now_ms, idle)?;
                 }
@@ -338,6 +354,7 @@ impl Node {
 
     /// Requests a defragmentation. Returns a ticket number; `defragmented(ticket)` tells when the work has finished.
     pub fn start_defragment(&mut self) -> u64 {
+        self.background.defrag_requested_ms = None;
         self.background.defrag.request_run()
     }
 
