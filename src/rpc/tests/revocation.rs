@@ -168,9 +168,9 @@ fn denial_has_the_first_missing_revision_as_its_compact_revision() {
     assert_eq!((world.watched(stream), ends(&world, stream)), ([vec![0], vec![0]], vec![(3, 4)]));
 }
 
-/// Opens a stream with a watcher that has the options of etcd's grpc-proxy.
-fn watch_as_proxy(world: &mut World, start_revision: i64) -> u32 {
-    let (stream, key, progress_notify, prev_kv) = (world.watch(&[]), "a".into(), true, true);
+/// Creates a watcher with the options of etcd's grpc-proxy.
+fn watch_as_proxy(world: &mut World, stream: u32, start_revision: i64) {
+    let (key, progress_notify, prev_kv) = ("a".into(), true, true);
     let create = pb::WatchCreateRequest {
         key,
         start_revision,
@@ -181,16 +181,22 @@ fn watch_as_proxy(world: &mut World, start_revision: i64) -> u32 {
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     world.user.message(&mut world.fixture, stream, &request, false);
     world.settle();
-    stream
 }
 
 #[test]
-fn denial_has_a_future_header_revision_for_the_grpc_proxy() {
-    let mut world = World::new();
-    let stream = watch_as_proxy(&mut world, 0);
-    world.revoke_a();
-    world.settle();
-    assert_eq!(ends(&world, stream), [(i64::MAX - 2, 2)]);
+fn denial_has_a_future_header_revision_if_it_may_be_for_the_grpc_proxy() {
+    for (has_certificate, revision) in [(false, i64::MAX - 2), (true, 1)] {
+        let mut world = World::new();
+        if has_certificate {
+            world.token.clear();
+            world.fixture.server.secured(world.user.id, Some("u"));
+        }
+        let stream = world.watch(&[]);
+        watch_as_proxy(&mut world, stream, 0);
+        world.revoke_a();
+        world.settle();
+        assert_eq!(ends(&world, stream), [(revision, 2)]);
+    }
 }
 
 #[test]
@@ -608,24 +614,28 @@ fn watcher_without_a_user_ends_when_authentication_is_enabled() {
 }
 
 #[test]
-fn grpc_proxy_that_resumes_without_a_user_gets_a_creation_and_a_compaction() {
-    let mut fixture = Fixture::ready();
-    let (root, user) = (fixture.connect(), fixture.connect());
-    let mut world = World { fixture, root, user, token: String::new() };
-    let first = watch_as_proxy(&mut world, 0);
-    world.fixture.secure();
-    world.settle();
-    assert_eq!(world.user.status(first).0, Some("14"));
-    for (start, compacted) in [(1, 1), (0, 3)] {
-        let stream = watch_as_proxy(&mut world, start);
+fn watchers_of_the_grpc_proxy_end_as_compacted_on_a_stream_without_a_user() {
+    for token in ["", "forgotten.1"] {
+        let mut fixture = Fixture::ready();
+        let (root, user) = (fixture.connect(), fixture.connect());
+        let mut world = World { fixture, root, user, token: token.to_owned() };
+        let stream = world.watch(&[]);
+        watch_as_proxy(&mut world, stream, 0);
+        world.fixture.secure();
+        world.settle();
         put_behind(&mut world, &["a"]);
-        let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
-        let kinds = Vec::from_iter(all.iter().map(|it| (it.watch_id, it.created, it.canceled)));
-        assert_eq!(kinds, [(0, true, false), (0, false, true)]);
-        assert!(all[1].cancel_reason.ends_with("user name is empty"), "{all:?}");
-        assert_eq!(ends(&world, stream), [(i64::MAX - 2, compacted)]);
+        [1, 0].into_iter().for_each(|start| watch_as_proxy(&mut world, stream, start));
+        let later = world.watch(&[]);
+        watch_as_proxy(&mut world, later, 0);
+        let [kinds, refusal] = [stream, later].map(|it| {
+            let all = world.user.answers[&it].messages::<pb::WatchResponse>();
+            Vec::from_iter(all.iter().map(|it| (it.watch_id, it.created, it.canceled)))
+        });
+        let expected = (0..3).flat_map(|id| [(id, true, false), (id, false, true)]);
+        assert_eq!((kinds, refusal), (expected.collect(), vec![(-1, true, true)]), "{token}");
+        assert_eq!(ends(&world, stream), [2, 1, 3].map(|it| (i64::MAX - 2, it)));
+        assert_eq!(world.fixture.server.core.watch.hub.len(), 0);
     }
-    assert_eq!(world.fixture.server.core.watch.hub.len(), 0);
 }
 
 #[test]

@@ -13,8 +13,8 @@ pub(super) fn may_have_sent(create: &WatchCreateRequest) -> bool {
     create.prev_kv && create.progress_notify
 }
 
-/// Refuses a watcher without a user, as which the proxy resumes all of its own after `auth enable`. The watcher would have
-/// begun at the revision `start`, or without one at `next`.
+/// Refuses a watcher on a stream that has no user since `auth enable`. The proxy uses that stream until it has closed all its
+/// watchers. This one would have begun at the revision `start`, or without one at `next`.
 pub(super) fn refusal(
     watch_id: i64,
     (start, next): (i64, i64),

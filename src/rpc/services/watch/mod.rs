@@ -36,7 +36,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::encode::{Header, Message, decode};
-use crate::rpc::error::{self, RpcError};
+use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
 use crate::rpc::streaming::large_watch::LargeWatchResponse;
@@ -90,6 +90,8 @@ pub struct WatchCall {
     /// Its user, if it has one. That can be known before authentication is enabled.
     who: Option<Box<Identity>>,
     subscription: early_progress::Subscription,
+    /// Whether `auth enable` has ended a watcher that may be from etcd's grpc-proxy, because the stream has no user.
+    is_stranded_proxy: bool,
 }
 
 struct Watching {
@@ -109,6 +111,7 @@ impl WatchCall {
         let (watchers, tag) = (BTreeMap::new(), Tag::NONE);
         WatchCall {
             decoder,
+            is_stranded_proxy: false,
             watchers,
             bytes: 0,
             next_id: 0,
@@ -355,8 +358,10 @@ impl Core {
         // As in etcd, a denial does not end the stream.
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
             let reason = watch_reason(&denied).into();
+            // The check of this stream's watchers may still be due.
+            let awaits_check = call.who.is_none() && !call.watchers.is_empty();
             if may_be_proxy
-                && denied == error::USER_EMPTY
+                && (call.is_stranded_proxy || awaits_check)
                 && let Ok(id) = call.choose_id(create.watch_id)
             {
                 let next = self.node.applier.mvcc.current_revision() + 1;

@@ -210,17 +210,19 @@ impl Core {
         };
         let losses = &self.node.applier.auth.losses;
         let is_enabled_since = watching.guard.as_ref().is_some_and(|it| losses.has_enabled(it.0));
+        let has_certificate = call.who.as_ref().is_some_and(|who| who.revision == BY_CERTIFICATE);
         // A client with a certificate may have a password too, for which it could not get a token yet.
-        let lacks_token =
-            call.who.as_ref().is_none_or(|who| who.revision == BY_CERTIFICATE && is_enabled_since);
-        if lacks_token {
+        let lacks_token = call.who.is_none() || (has_certificate && is_enabled_since);
+        // The proxy accepts no certificate with a name for itself. It cannot log in.
+        let may_be_proxy = watching.may_be_proxy && !has_certificate;
+        if lacks_token && !may_be_proxy {
             return match call.long {
                 // No trailers can be sent in the middle of a message.
                 Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
                 None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
             };
         }
-        let may_be_proxy = watching.may_be_proxy;
+        call.is_stranded_proxy |= lacks_token;
         call.watchers.remove(&watch_id);
         call.bytes -= bytes as usize;
         connection.key_bytes -= bytes as usize;
