@@ -671,6 +671,26 @@ fn defragmentation_ends_although_each_turn_brings_a_compaction() {
 }
 
 #[test]
+fn requested_defragmentation_does_not_wait_for_slow_checkpoints_beside_writes() {
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    let (mut ticket, mut turns) = (None, 0);
+    while ticket.is_none_or(|it| !fixture.node().defragmented(it)) {
+        // These keys are not compressed, so each checkpoint is too large to be written at once.
+        for nth in fixture.node().pending_proposals()..if turns < 40 { 100 } else { 1 } {
+            fixture.put(&format!("{:x<1000}", turns * 100 + nth), "v");
+        }
+        fixture.turn();
+        fixture.start_log_ops();
+        fixture.finish_log_write();
+        (0..30).for_each(|_| fixture.store_op());
+        ticket = ticket.or_else(|| (turns == 40).then(|| fixture.node().start_defragment()));
+        turns += 1;
+        assert!(turns < 400, "it takes more than 3.6 s");
+    }
+}
+
+#[test]
 fn defragmentation_gives_up_when_a_long_running_reader_keeps_old_pages_in_use() {
     let mut fixture = Fixture::new();
     fixture.settle();

@@ -354,7 +354,7 @@ impl CheckpointPolicy {
         self.ended >= self.wanted || store.is_short_of_space()
     }
 
-    /// Begins a checkpoint if one is due, or advances the running one. `idle` means that no client is writing.
+    /// Begins a checkpoint if one is due, or advances the running one. With `idle`, it writes as fast as without clients.
     pub fn run(&mut self, store: &mut Store, now_ms: u64, idle: bool) {
         if !store.is_suspended() {
             self.respilled_bytes = 0;

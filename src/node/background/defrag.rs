@@ -162,6 +162,11 @@ impl Defrag {
         self.wanted > self.met
     }
 
+    /// Whether a request waits for a defragmentation, and that for a checkpoint.
+    pub(super) fn has_client_at_checkpoint(&self) -> bool {
+        self.is_awaited() && matches!(self.stage, Stage::Settling { .. })
+    }
+
     /// Whether a defragmentation has work that it can do now, without waiting for a checkpoint.
     pub fn is_moving(&self) -> bool {
         match self.stage {

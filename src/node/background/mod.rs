@@ -217,7 +217,9 @@ impl Node {
         if keeps_much && !store.checkpoint_running() {
             self.background.checkpoint.request_run();
         }
-        self.background.checkpoint.run(&mut self.applier.store, now_ms, idle);
+        // A client would otherwise wait for up to twelve checkpoints of eight seconds.
+        let is_awaited = self.background.defrag.has_client_at_checkpoint();
+        self.background.checkpoint.run(&mut self.applier.store, now_ms, idle || is_awaited);
         Ok(())
     }
 
