@@ -42,6 +42,27 @@ pub(crate) fn decode_txn_up_to(
     Ok(decoder.step(parts_max)?.map(|txn| (txn, decoder.parts)))
 }
 
+/// The most fields of a client's operation or compare. The largest has 13. Decoding is slow if a megabyte repeats them.
+const FIELDS_MAX: usize = 64;
+
+/// Whether an operation or a compare has more than [`FIELDS_MAX`] fields, with those of its groups.
+#[inline]
+pub(crate) fn is_padded(mut message: &[u8]) -> bool {
+    // A field has at least one byte.
+    if message.len() <= FIELDS_MAX {
+        return false;
+    }
+    let mut has_field = || match decode_key(&mut message) {
+        Ok((_, WireType::StartGroup | WireType::EndGroup)) => true,
+        Ok((field, kind)) => {
+            skip_field(kind, field, &mut message, DecodeContext::default()).is_ok()
+                && !message.is_empty()
+        }
+        Err(_) => false,
+    };
+    (0..FIELDS_MAX).all(|_| has_field())
+}
+
 pub(crate) struct TxnDecoder {
     /// The innermost transaction that has begun, and its remaining bytes.
     txn: TxnRequest,
@@ -49,6 +70,8 @@ pub(crate) struct TxnDecoder {
     outer: Vec<Outer>,
     parts: usize,
     keeps_parts: bool,
+    /// `None` for an entry, which another member may have accepted with any number of fields.
+    is_padded: Option<bool>,
 }
 
 /// A transaction, while a nested one is decoded.
@@ -63,7 +86,25 @@ struct Outer {
 impl TxnDecoder {
     pub fn new(message: Bytes) -> TxnDecoder {
         let (txn, outer) = Default::default();
-        TxnDecoder { txn, rest: message, outer, parts: 0, keeps_parts: true }
+        TxnDecoder { txn, rest: message, outer, parts: 0, keeps_parts: true, is_padded: None }
+    }
+
+    /// A decoder that also fails at a [padded](is_padded) operation or compare.
+    pub fn of_request(message: Bytes) -> TxnDecoder {
+        TxnDecoder { is_padded: Some(false), ..TxnDecoder::new(message) }
+    }
+
+    pub fn has_found_padding(&self) -> bool {
+        self.is_padded == Some(true)
+    }
+
+    #[inline]
+    fn check_fields(&mut self, part: &[u8]) -> Result<(), Malformed> {
+        if self.is_padded.is_some() && is_padded(part) {
+            self.is_padded = Some(true);
+            return Err(Malformed);
+        }
+        Ok(())
     }
 
     /// The number of parts so far.
@@ -78,6 +119,7 @@ impl TxnDecoder {
             if self.rest.has_remaining() {
                 self.parts += 1;
                 let Some((field, part)) = take_field(&mut self.rest, 3)? else { continue };
+                self.check_fields(&part)?;
                 match field {
                     1 if self.keeps_parts => self.txn.compare.push(Compare::decode(part)?),
                     1 => drop(Compare::decode(part)?),
@@ -116,6 +158,9 @@ impl TxnDecoder {
             let field = take_field(&mut rest, 4)?;
             self.parts += usize::from(field.is_none() || request.is_some());
             let Some((field, inner)) = field else { continue };
+            if field != 4 {
+                self.check_fields(&inner)?;
+            }
             match (field, &mut request) {
                 (1, Some(Request::RequestRange(range))) => range.merge(inner)?,
                 (2, Some(Request::RequestPut(put))) => put.merge(inner)?,

@@ -8,7 +8,7 @@ use super::job::{self, Class, Work};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::{TxnDecoder, TxnGarbage};
 use crate::rpc::error::{self, RpcError};
-use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest};
+use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest, error_of};
 use crate::rpc::services::kv::validate::{TXN_CHECKS, cost};
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::rpc::{Core, limits};
@@ -40,7 +40,7 @@ impl LongTxns {
     pub fn begin(&mut self, caller: Caller, message: &Bytes) -> u64 {
         assert!(!self.is_busy(), "one transaction is validated at a time");
         let parts_max = limits::TXN_PARTS_ON_ARRIVAL_MAX + message.len() / VALID_PART_BYTES_MIN;
-        let stage = Stage::Decoding(TxnDecoder::new(message.clone()), parts_max);
+        let stage = Stage::Decoding(TxnDecoder::of_request(message.clone()), parts_max);
         self.current = Some(Box::new((caller, stage)));
         (parts_max as u64 * limits::TXN_PART_COST).min(super::flows::APPLIED_COST_MAX)
     }
@@ -76,7 +76,7 @@ impl Core {
         let (txn, passes) = match stage {
             Stage::Decoding(decoder, parts_max) => {
                 let parts = STEP_PARTS.min(*parts_max - decoder.parts());
-                let txn = decoder.step(parts).map_err(|_| error::MALFORMED_MESSAGE)?;
+                let txn = decoder.step(parts).map_err(|_| error_of(decoder))?;
                 decoded.parts = decoder.parts().try_into().unwrap_or(u32::MAX);
                 match txn {
                     Some(txn) => *stage = Stage::Checking(txn, 0),

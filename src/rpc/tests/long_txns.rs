@@ -141,3 +141,40 @@ fn transactions_beyond_the_input_of_an_iteration_are_decoded_later() {
     flood.finish();
     assert_eq!(flood.fixture.server.node().applier.counts.txns, 101, "the read is no entry");
 }
+
+#[test]
+fn operations_that_repeat_their_fields_are_refused_before_they_are_decoded() {
+    let field = |number: u8, bytes: &[u8]| {
+        let mut field = vec![number << 3 | 2];
+        prost::encoding::encode_varint(bytes.len() as u64, &mut field);
+        [&field, bytes].concat()
+    };
+    let mut flood = Flood::new(1);
+    let Flood { fixture, peers, .. } = &mut flood;
+    for (count, status) in [(64, "0"), (65, "3")] {
+        let keys = field(1, b"a").repeat(count);
+        let in_txn = field(2, &field(2, &keys));
+        // The last operation of this one is decoded in a step.
+        let many =
+            txn(vec![Request::RequestTxn(txn(vec![Request::RequestTxn(txn(Vec::new())); 46])); 46]);
+        for (method, message) in [
+            ("Put", keys.clone()),
+            ("Range", keys.clone()),
+            ("DeleteRange", keys.clone()),
+            ("Txn", field(1, &field(3, b"a").repeat(count))),
+            ("Txn", field(2, &field(2, &field(1, b"a")).repeat(count))),
+            ("Txn", [many.encode_to_vec(), in_txn.clone()].concat()),
+            ("Txn", in_txn),
+        ] {
+            let stream = peers[0].open(fixture, &format!("/etcdserverpb.KV/{method}"), &[]);
+            peers[0].grant(fixture, stream, 1 << 20);
+            let framed = [&crate::grpc::encode_prefix(message.len())[..], &message].concat();
+            peers[0].send(fixture, &frame(0, 1, stream, &framed));
+            (0..20).for_each(|_| fixture.settle());
+            peers[0].take(fixture);
+            let (code, text) = peers[0].status(stream);
+            assert_eq!(code, Some(status), "{method} of {} bytes: {text}", message.len());
+            assert_eq!(text.ends_with("64 protobuf fields"), count > 64);
+        }
+    }
+}

@@ -6,7 +6,7 @@ use super::validate::{self, cost};
 use crate::apply::envelope::Kind;
 use crate::mvcc::is_read_only;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
-use crate::proto::{decode_txn, decode_txn_up_to};
+use crate::proto::{TxnDecoder, decode_txn, is_padded};
 use crate::rpc::encode::decode;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::limits;
@@ -46,6 +46,9 @@ impl DecodedRequest {
     pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> DecodedRequest {
         let (mut cost, mut is_cheap) = (0, false);
         let request = match method {
+            Method::Put | Method::DeleteRange | Method::Range if is_padded(&message) => {
+                Err(error::TOO_MANY_FIELDS)
+            }
             Method::Put => decode(message).and_then(|put| {
                 (cost, is_cheap) = (cost::put(&put), !put.ignore_value);
                 validate::put(&put).map(|()| ValidRequest::Write(Kind::Put))
@@ -72,11 +75,12 @@ impl DecodedRequest {
         let parts_max = parts_max.min(u32::MAX as usize);
         let (mut cost, mut is_cheap, mut parts) = (0, false, parts_max.min(message.len()));
         let mut unbounded_parts = 0;
-        let request = match decode_txn_up_to(message, parts_max) {
-            Err(_) => Err(error::MALFORMED_MESSAGE),
+        let mut decoder = TxnDecoder::of_request(message);
+        let request = match decoder.step(parts_max) {
+            Err(_) => Err(error_of(&decoder)),
             Ok(None) => Ok(ValidRequest::LongTxn { cost: None }),
-            Ok(Some((txn, count))) => {
-                (cost, is_cheap, parts) = (cost::txn(&txn), job::is_cheap(&txn), count);
+            Ok(Some(txn)) => {
+                (cost, is_cheap, parts) = (cost::txn(&txn), job::is_cheap(&txn), decoder.parts());
                 if !is_cheap {
                     unbounded_parts = job::unbounded_parts(&txn).try_into().unwrap_or(u16::MAX);
                 }
@@ -102,6 +106,11 @@ impl DecodedRequest {
     pub(crate) fn needs_validation(&self) -> bool {
         matches!(self.request, Ok(ValidRequest::LongTxn { cost: None }))
     }
+}
+
+/// The error of a request at which `decoder` has failed.
+pub(crate) fn error_of(decoder: &TxnDecoder) -> RpcError {
+    if decoder.has_found_padding() { error::TOO_MANY_FIELDS } else { error::MALFORMED_MESSAGE }
 }
 
 pub fn txn_of(message: Bytes) -> Result<TxnRequest, RpcError> {
