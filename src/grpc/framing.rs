@@ -171,6 +171,18 @@ impl Decoder {
         }
     }
 
+    /// Whether the complete compressed message gets larger than the `limit` for its compressed size. This keeps no output.
+    pub(crate) fn expands_beyond(&self, limit: impl FnOnce(usize) -> usize) -> bool {
+        let mut bytes = Buf::chain(&self.partial[..], &self.rest[..]);
+        let len = self.message.map(|it| it.len).or_else(|| {
+            bytes.try_get_u8().and_then(|_| bytes.try_get_u32()).ok().map(|it| it as usize)
+        });
+        let Some(len) = len else { return false };
+        let limit = limit(len) as u64;
+        let mut reader = GzDecoder::new(Buf::take(bytes, len).reader()).take(limit + 1);
+        std::io::copy(&mut reader, &mut std::io::sink()).is_ok_and(|bytes| bytes > limit)
+    }
+
     /// Whether the decoder holds no part of any message.
     pub fn is_between_messages(&self) -> bool {
         self.message.is_none() && self.partial.is_empty() && self.rest.is_empty()

@@ -93,6 +93,10 @@ pub const TXN_PARTS_ON_ARRIVAL_MAX: usize = crate::node::LARGE_REQUEST_BYTES / 2
 /// does not read could block those of all others.
 pub const LONG_TXN_INTERVAL_MS: u64 = 500;
 
+/// A compressed request needs no reservation if it grows to these bytes, or by this factor.
+pub const UNRESERVED_BYTES: usize = 64 << 10;
+pub const UNRESERVED_EXPANSION: usize = 4;
+
 /// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to
 /// be served, and request headers. A call that exceeds the limit is rejected. Clients of large requests are slowed by
 /// flow control before they reach it. Chosen to hold 40 requests of etcd's maximum size.

@@ -213,18 +213,18 @@ impl Core {
         })
     }
 
-    /// Starts a call whose only request is complete, unless the requests that the client has waiting take too much memory.
+    /// Starts a call whose only request is complete, unless waiting requests take too much memory.
     fn serve_compressed_request(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
     ) -> Result<SliceStatus, RpcError> {
+        if !self.may_decompress(connections, key) {
+            return Ok(SliceStatus::Waits);
+        }
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return Ok(SliceStatus::Finished);
         };
-        if connection.flows.is_full() || connection.kept_requests.share.is_beyond_fair_share() {
-            return Ok(SliceStatus::Waits);
-        }
         let message = connection.next_message(stream);
         // A message may fail at the limit of its size.
         let bytes = message

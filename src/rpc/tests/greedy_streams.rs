@@ -353,6 +353,29 @@ fn compressed_requests_are_decompressed_in_turns_and_within_the_budget() {
 }
 
 #[test]
+fn compressed_requests_of_many_connections_reserve_their_memory_and_let_small_ones_pass() {
+    const CONNECTIONS: usize = 200;
+    let mut flood = Flood::new(CONNECTIONS + 1);
+    let send = |flood: &mut Flood, connection: usize, framed: &[u8]| {
+        let Flood { fixture, peers, open, .. } = flood;
+        let stream = peers[connection].open(fixture, PUT, &[(b"grpc-encoding", b"gzip")]);
+        peers[connection].send(fixture, &frame(0, 1, stream, framed));
+        open.push((connection, stream));
+        (connection, stream)
+    };
+    let large = compressed(&put("large", vec![0; 1_000_000]));
+    (0..CONNECTIONS).for_each(|it| _ = send(&mut flood, it, &large));
+    // The log writes nothing, so the decompressed requests stay.
+    (0..300).for_each(|_| flood.fixture.turn());
+    let waiting = flood.fixture.server.connections.large_messages.bytes();
+    assert!(waiting < 2 * limits::LARGE_REQUESTS_BYTES_MAX, "{waiting} bytes");
+    let small = send(&mut flood, CONNECTIONS, &compressed(&put("small", vec![0; 1_000])));
+    flood.expect_turns_until(|it| !it.open.contains(&small));
+    assert!(flood.open.len() > CONNECTIONS / 2);
+    flood.finish();
+}
+
+#[test]
 fn held_requests_of_an_http1_stream_share_a_turn() {
     let mut flood = Flood::new(1);
     let server = &mut flood.fixture.server;

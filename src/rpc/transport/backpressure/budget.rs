@@ -66,6 +66,8 @@ pub(crate) struct LargeRequest {
     /// Whether the server stopped reading the request's HTTP/1.1 socket while the request waited for memory. If so, a
     /// cancellation by the client may still be unread.
     pub was_held: bool,
+    /// Whether the request is complete, and the memory is for its decompression.
+    pub is_compressed: bool,
     reservation: Reservation,
 }
 
@@ -90,7 +92,14 @@ impl LargeRequest {
 
     pub fn new(budget: &Budget, stage: Stage, since_ms: u64, client_deadline_ms: u64) -> Self {
         let reservation = Reservation { budget: budget.clone(), bytes: 0 };
-        LargeRequest { stage, since_ms, client_deadline_ms, was_held: false, reservation }
+        LargeRequest {
+            stage,
+            since_ms,
+            client_deadline_ms,
+            was_held: false,
+            is_compressed: false,
+            reservation,
+        }
     }
 }
 

@@ -25,7 +25,9 @@ use crate::rpc::scheduler::Class;
 use crate::rpc::scheduler::fair_queue::{FairQueue, Tier};
 use crate::rpc::scheduler::job::Work;
 use crate::rpc::services::kv::decode::DecodedRequest;
-use crate::rpc::transport::connection::{Call, Caller, ConnId, Connection, Connections, Sender};
+use crate::rpc::transport::connection::{
+    Call, Caller, ConnId, Connection, Connections, Sender, StreamKey,
+};
 use crate::rpc::{Core, Server, error, limits};
 
 // A small request must not need more than the narrowest window.
@@ -276,6 +278,43 @@ impl Server {
 }
 
 impl Core {
+    /// Whether a complete compressed request may be decompressed. Beside many large requests, one that expands much must first
+    /// reserve the largest size.
+    pub(crate) fn may_decompress(&mut self, connections: &mut Connections, key: StreamKey) -> bool {
+        let max = self.node.memory_budget().client_share(limits::LARGE_REQUESTS_BYTES_MAX);
+        let is_crowded = connections.large_messages.bytes() > max / 2;
+        let Some((connection, stream)) = connections.stream(key) else { return true };
+        if let Some(request) = connection.large.get(stream).filter(|it| it.is_compressed) {
+            return !matches!(request.stage, Stage::Queued { .. });
+        }
+        if connection.flows.is_full() || connection.kept_requests.share.is_beyond_fair_share() {
+            return false;
+        }
+        let limit =
+            |bytes: usize| (bytes * limits::UNRESERVED_EXPANSION).max(limits::UNRESERVED_BYTES);
+        let deadline_ms = match connection.calls.get(&stream) {
+            Some(Call::Open(call)) if is_crowded && call.decoder.expands_beyond(limit) => {
+                call.client_deadline_ms
+            }
+            _ => return true,
+        };
+        self.scheduler.charge(limits::UNRESERVED_BYTES as u64 * limits::INFLATED_BYTE_COST);
+        self.identify(connection, stream);
+        // Compressed requests that kept the reservation of their upload could block each other.
+        connection.large.remove(stream);
+        let stage = Stage::Queued { bytes: self.message_bytes_max() };
+        let large_requests = &mut self.large_requests;
+        let mut request =
+            LargeRequest::new(&large_requests.budget, stage, self.now_ms, deadline_ms);
+        request.is_compressed = true;
+        large_requests.insert(connection, stream, request);
+        if !connection.large.awaits_window {
+            large_requests.list_waiting(connection);
+        }
+        self.needs_turn = true;
+        false
+    }
+
     /// Reserves memory for waiting large requests, as far as the limits allow, and lets their clients send the rest.
     fn admit_queued(&mut self, connections: &mut Connections) {
         let large_requests = &mut self.large_requests;
@@ -302,6 +341,8 @@ impl Core {
                 if !is_blocked {
                     large.admit(stream, self.now_ms);
                     admitted = Some((stream, bytes));
+                    // No further input starts a compressed request.
+                    self.needs_turn |= large.get(stream).is_some_and(|it| it.is_compressed);
                 }
             }
             large_requests.waiting.pop();
