@@ -89,8 +89,8 @@ pub const TXN_PART_COST: u64 = 250;
 /// A nested transaction with this many of them is not decoded on arrival, but waits as a large write. Each takes at least
 /// two bytes, so such a request is large.
 pub const TXN_PARTS_ON_ARRIVAL_MAX: usize = crate::node::LARGE_REQUEST_BYTES / 2 + 1;
-/// While large responses take twice their limit, such transactions start at this interval. If they stopped, one client that
-/// does not read could block those of all others.
+/// While large responses take twice their limit, such transactions start at this interval. It grows with the square of that
+/// memory. If they stopped, one client that does not read could block those of all others.
 pub const LONG_TXN_INTERVAL_MS: u64 = 500;
 
 /// A compressed request needs no reservation if it grows to these bytes, or by this factor.

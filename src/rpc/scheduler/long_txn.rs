@@ -46,6 +46,12 @@ impl LongTxns {
     }
 }
 
+/// The time between two long transactions, while large responses take `bytes`, and that is too much.
+pub(super) fn interval_ms(bytes: usize) -> u64 {
+    let excess = (bytes as f64 / (2 * limits::LARGE_RESPONSES_BYTES_MAX) as f64).clamp(1.0, 6.0);
+    (limits::LONG_TXN_INTERVAL_MS as f64 * excess * excess) as u64
+}
+
 impl Core {
     pub(super) fn step_long_txn(&mut self, connections: &mut Connections) {
         let Some(mut current) = self.scheduler.long_txns.current.take() else {

@@ -85,8 +85,8 @@ pub(crate) struct Scheduler {
     large_flows: usize,
     /// The size of the large write that was next when the log had no room for it. Smaller ones must not starve it.
     large_bytes: Option<usize>,
-    /// Until this time, transactions of many operations wait if large responses take much memory.
-    next_long_txn_ms: u64,
+    /// The time at which the last transaction of many operations has started.
+    last_long_txn_ms: u64,
     long_txns: long_txn::LongTxns,
     pub budget: TurnBudget,
     /// The cost of the calls that have run since the last turn.
@@ -297,9 +297,11 @@ impl Core {
                 // One response of such a transaction can take tens of megabytes, too much for each connection to have one.
                 let is_long =
                     |it: &Job| matches!(&it.work, Work::Call(_, Some(it)) if it.is_long_txn());
-                if self.now_ms < self.scheduler.next_long_txn_ms
-                    && first.is_some_and(is_long)
-                    && connection.large_responses.fair_share_of(2).is_some()
+                let (responses, last_ms) =
+                    (&connection.large_responses, self.scheduler.last_long_txn_ms);
+                if first.is_some_and(is_long)
+                    && responses.fair_share_of(2).is_some()
+                    && self.now_ms < last_ms + long_txn::interval_ms(responses.total())
                 {
                     return Some(Resource::Output);
                 }
@@ -337,7 +339,7 @@ impl Core {
             && let Ok(ValidRequest::LongTxn { cost }) = decoded.request
         {
             decoded.request = Ok(ValidRequest::Write(envelope::Kind::Txn));
-            self.scheduler.next_long_txn_ms = self.now_ms + limits::LONG_TXN_INTERVAL_MS;
+            self.scheduler.last_long_txn_ms = self.now_ms;
             caller.cost =
                 caller.cost.max(cost.expect("a long transaction starts once it is validated"));
         }

@@ -224,7 +224,8 @@ fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_m
         fixture.server.core.scheduler.streams.large_ranges()
     };
     assert!((1..=2).contains(&started_after(45)));
-    assert_eq!(started_after(400), 4, "the connections of the others are closed");
+    assert_eq!(started_after(400), 3, "the interval grows with the memory");
+    assert_eq!(started_after(8_000), 4, "the connections of the others are closed");
     assert!(!fixture.server.core.scheduler.has_large_writes(), "unread responses must stop none");
 }
 
