@@ -248,6 +248,11 @@ impl Auth {
         }
     }
 
+    /// Whether `who` still exists, and is not a later user of its name.
+    pub(crate) fn has_user(&self, who: &Identity) -> bool {
+        self.users.get(&who.user).is_some_and(|it| it.added <= who.revision)
+    }
+
     /// Whether `who` has lost the right to read a range after the first `since` losses, as far as that is unchecked.
     pub(crate) fn has_lost(
         &self,

@@ -18,6 +18,8 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use crate::rpc::access::TokenKind;
 
+/// The header revision of an end that may be for etcd's grpc-proxy.
+const END_REVISION: i64 = 7_777_777_777_777_777_777;
 const DENIED: &str = "etcdserver: permission denied";
 
 /// A server with authentication, and the user `u`, who may read `[a, b)` and `[b, c)`.
@@ -185,7 +187,7 @@ fn watch_as_proxy(world: &mut World, stream: u32, start_revision: i64) {
 
 #[test]
 fn denial_has_a_future_header_revision_if_it_may_be_for_the_grpc_proxy() {
-    for (has_certificate, revision) in [(false, i64::MAX - 2), (true, 1)] {
+    for (has_certificate, revision) in [(false, END_REVISION), (true, 1)] {
         let mut world = World::new();
         if has_certificate {
             world.token.clear();
@@ -633,9 +635,52 @@ fn watchers_of_the_grpc_proxy_end_as_compacted_on_a_stream_without_a_user() {
         });
         let expected = (0..3).flat_map(|id| [(id, true, false), (id, false, true)]);
         assert_eq!((kinds, refusal), (expected.collect(), vec![(-1, true, true)]), "{token}");
-        assert_eq!(ends(&world, stream), [2, 1, 3].map(|it| (i64::MAX - 2, it)));
+        assert_eq!(ends(&world, stream), [2, 1, 3].map(|it| (END_REVISION, it)));
         assert_eq!(world.fixture.server.core.watch.hub.len(), 0);
     }
+}
+
+#[test]
+fn own_watcher_of_the_grpc_proxy_does_not_end_its_stream() {
+    let mut fixture = Fixture::ready();
+    let (root, user) = (fixture.connect(), fixture.connect());
+    let mut world = World { fixture, root, user, token: String::new() };
+    let stream = world.watch(&["own"]);
+    watch_as_proxy(&mut world, stream, 0);
+    world.fixture.secure();
+    world.settle();
+    assert_eq!((world.watched(stream), world.user.status(stream).0), ([vec![], vec![0, 1]], None));
+}
+
+#[test]
+fn refusals_after_a_denial_are_compactions_for_the_grpc_proxy_unless_a_login_may_help() {
+    for (is_deleted, has_new_password) in [(true, false), (false, false), (false, true)] {
+        let mut world = World::new();
+        let stream = world.watch(&[]);
+        watch_as_proxy(&mut world, stream, 0);
+        match is_deleted {
+            true => world.replace_user(),
+            false => world.revoke_a(),
+        }
+        world.settle();
+        if has_new_password {
+            let (name, password) = ("u".to_owned(), "other".to_owned());
+            let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+            world.ok("Auth/UserChangePassword", &change);
+        }
+        watch_as_proxy(&mut world, stream, 0);
+        let compacted = Vec::from_iter(ends(&world, stream).iter().map(|it| it.1));
+        assert_eq!(compacted, [2, if has_new_password { 0 } else { 2 }]);
+    }
+}
+
+#[test]
+fn watcher_that_resumes_from_the_future_header_revision_is_refused() {
+    let mut world = World::new();
+    let stream = world.watch(&[]);
+    (-1..3).for_each(|it| watch_as_proxy(&mut world, stream, END_REVISION + it));
+    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+    assert_eq!(Vec::from_iter(all.iter().map(|it| it.canceled)), [false, true, true, false]);
 }
 
 #[test]

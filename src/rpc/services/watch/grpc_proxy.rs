@@ -4,17 +4,40 @@ use std::borrow::Cow;
 
 use super::Control;
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::rpc::error::{self, RpcError};
 
 /// The header revision of such an end. With the real one, the proxy would join each new watch from a later revision to the ended one.
-pub(super) const END_REVISION: i64 = i64::MAX - 2;
+pub(super) const END_REVISION: i64 = 7_777_777_777_777_777_777;
+
+/// What a watch stream has shown of the proxy.
+#[derive(Default)]
+pub(super) struct Signs {
+    /// Whether it has had a watcher that the proxy [may have sent](may_have_sent). The proxy's own watchers share that stream.
+    pub is_possible: bool,
+    /// Whether a watcher has lost its permission, so that its client may watch again on this stream.
+    pub has_denial: bool,
+    /// Whether the stream then had no user, so that no new watcher can be permitted.
+    pub is_stranded: bool,
+}
+
+impl Signs {
+    /// Whether `denied` must be a [`refusal`]. Other clients log in again at errors about their token, so those mostly stay.
+    pub fn needs_compaction(&self, denied: &RpcError) -> bool {
+        self.is_stranded || (self.has_denial && *denied == error::PERMISSION_DENIED)
+    }
+}
+
+/// Whether another client resumes from the header of such an end. It would wait forever.
+pub(super) fn follows_end(start_revision: i64) -> bool {
+    (END_REVISION..=END_REVISION + 1).contains(&start_revision)
+}
 
 /// The proxy watches with both of these options. Nothing else identifies it on all its connections.
 pub(super) fn may_have_sent(create: &WatchCreateRequest) -> bool {
     create.prev_kv && create.progress_notify
 }
 
-/// Refuses a watcher on a stream that has no user since `auth enable`. The proxy uses that stream until it has closed all its
-/// watchers. This one would have begun at the revision `start`, or without one at `next`.
+/// Refuses a watcher with an end that the proxy passes on. It would have begun at the revision `start`, or without one at `next`.
 pub(super) fn refusal(
     watch_id: i64,
     (start, next): (i64, i64),

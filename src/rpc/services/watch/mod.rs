@@ -90,8 +90,7 @@ pub struct WatchCall {
     /// Its user, if it has one. That can be known before authentication is enabled.
     who: Option<Box<Identity>>,
     subscription: early_progress::Subscription,
-    /// Whether `auth enable` has ended a watcher that may be from etcd's grpc-proxy, because the stream has no user.
-    is_stranded_proxy: bool,
+    proxy: grpc_proxy::Signs,
 }
 
 struct Watching {
@@ -99,7 +98,6 @@ struct Watching {
     /// because its next revision was compacted. The watch ID then stays in use until the client sends a cancel request.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
-    may_be_proxy: bool,
     bytes: u32,
     /// If the stream has a user: the number of losses at the creation, and a copy of the keys, because the hub is borrowed
     /// while it sends events.
@@ -111,7 +109,7 @@ impl WatchCall {
         let (watchers, tag) = (BTreeMap::new(), Tag::NONE);
         WatchCall {
             decoder,
-            is_stranded_proxy: false,
+            proxy: Default::default(),
             watchers,
             bytes: 0,
             next_id: 0,
@@ -350,10 +348,11 @@ impl Core {
     ) -> Control {
         let refused = |cancel_reason: &'static str| refusal(cancel_reason.into());
         // etcd reports a negative revision as compacted.
-        if create.start_revision < 0 {
+        if create.start_revision < 0 || grpc_proxy::follows_end(create.start_revision) {
             return refused(COMPACTED);
         }
         let may_be_proxy = grpc_proxy::may_have_sent(&create);
+        call.proxy.is_possible |= may_be_proxy;
         let key = watch_key(create.key);
         // As in etcd, a denial does not end the stream.
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
@@ -361,7 +360,7 @@ impl Core {
             // The check of this stream's watchers may still be due.
             let awaits_check = call.who.is_none() && !call.watchers.is_empty();
             if may_be_proxy
-                && (call.is_stranded_proxy || awaits_check)
+                && (call.proxy.needs_compaction(&denied) || awaits_check)
                 && let Ok(id) = call.choose_id(create.watch_id)
             {
                 let next = self.node.applier.mvcc.current_revision() + 1;
@@ -403,7 +402,7 @@ impl Core {
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
         self.watch.hub.set_owner(slot, Owner { user, connection });
         let progress_notify = create.progress_notify;
-        let watching = Watching { slot: Some(slot), progress_notify, may_be_proxy, bytes, guard };
+        let watching = Watching { slot: Some(slot), progress_notify, bytes, guard };
         call.bytes += bytes as usize;
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.
