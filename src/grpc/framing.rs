@@ -171,16 +171,15 @@ impl Decoder {
         }
     }
 
-    /// Whether the complete compressed message gets larger than the `limit` for its compressed size. This keeps no output.
-    pub(crate) fn expands_beyond(&self, limit: impl FnOnce(usize) -> usize) -> bool {
+    /// The sizes of the complete compressed message before and after its decompression, unless that fails. This keeps no output.
+    pub(crate) fn compressed_sizes(&self) -> Option<(usize, usize)> {
         let mut bytes = Buf::chain(&self.partial[..], &self.rest[..]);
         let len = self.message.map(|it| it.len).or_else(|| {
             bytes.try_get_u8().and_then(|_| bytes.try_get_u32()).ok().map(|it| it as usize)
-        });
-        let Some(len) = len else { return false };
-        let limit = limit(len) as u64;
-        let mut reader = GzDecoder::new(Buf::take(bytes, len).reader()).take(limit + 1);
-        std::io::copy(&mut reader, &mut std::io::sink()).is_ok_and(|bytes| bytes > limit)
+        })?;
+        let mut reader =
+            GzDecoder::new(Buf::take(bytes, len).reader()).take(self.max_message_bytes as u64);
+        std::io::copy(&mut reader, &mut std::io::sink()).ok().map(|bytes| (len, bytes as usize))
     }
 
     /// Whether the decoder holds no part of any message.

@@ -279,7 +279,7 @@ impl Server {
 
 impl Core {
     /// Whether a complete compressed request may be decompressed. Beside many large requests, one that expands much must first
-    /// reserve the largest size.
+    /// reserve its size.
     pub(crate) fn may_decompress(&mut self, connections: &mut Connections, key: StreamKey) -> bool {
         let max = self.node.memory_budget().client_share(limits::LARGE_REQUESTS_BYTES_MAX);
         let is_crowded = connections.large_messages.bytes() > max / 2;
@@ -290,19 +290,19 @@ impl Core {
         if connection.flows.is_full() || connection.kept_requests.share.is_beyond_fair_share() {
             return false;
         }
-        let limit =
-            |bytes: usize| (bytes * limits::UNRESERVED_EXPANSION).max(limits::UNRESERVED_BYTES);
-        let deadline_ms = match connection.calls.get(&stream) {
-            Some(Call::Open(call)) if is_crowded && call.decoder.expands_beyond(limit) => {
-                call.client_deadline_ms
-            }
-            _ => return true,
+        let Some(Call::Open(call)) = connection.calls.get(&stream).filter(|_| is_crowded) else {
+            return true;
         };
-        self.scheduler.charge(limits::UNRESERVED_BYTES as u64 * limits::INFLATED_BYTE_COST);
+        let Some((compressed, bytes)) = call.decoder.compressed_sizes() else { return true };
+        let deadline_ms = call.client_deadline_ms;
+        self.scheduler.charge(bytes as u64 * limits::INFLATED_BYTE_COST);
+        if bytes <= (compressed * limits::UNRESERVED_EXPANSION).max(limits::UNRESERVED_BYTES) {
+            return true;
+        }
         self.identify(connection, stream);
         // Compressed requests that kept the reservation of their upload could block each other.
         connection.large.remove(stream);
-        let stage = Stage::Queued { bytes: self.message_bytes_max() };
+        let stage = Stage::Queued { bytes };
         let large_requests = &mut self.large_requests;
         let mut request =
             LargeRequest::new(&large_requests.budget, stage, self.now_ms, deadline_ms);
