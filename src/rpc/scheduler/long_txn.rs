@@ -17,6 +17,8 @@ use crate::rpc::{Core, limits};
 const STEP_PARTS: usize = (limits::TURN_COST / limits::TXN_PART_COST) as usize;
 /// The shortest valid part is an empty nested transaction. Only unknown or merged fields can be shorter.
 const VALID_PART_BYTES_MIN: usize = 4;
+/// A transaction with fewer parts waits less for the large responses of others, because its own takes less memory.
+const FULL_INTERVAL_PARTS: f64 = 20_000.0;
 
 #[derive(Default)]
 pub(super) struct LongTxns {
@@ -46,10 +48,11 @@ impl LongTxns {
     }
 }
 
-/// The time between two long transactions, while large responses take `bytes`, and that is too much.
-pub(super) fn interval_ms(bytes: usize) -> u64 {
+/// The time between a long transaction and one of `parts`, while large responses take `bytes`, and that is too much.
+pub(super) fn interval_ms(parts: u32, bytes: usize) -> u64 {
     let excess = (bytes as f64 / (2 * limits::LARGE_RESPONSES_BYTES_MAX) as f64).clamp(1.0, 6.0);
-    (limits::LONG_TXN_INTERVAL_MS as f64 * excess * excess) as u64
+    let size = (f64::from(parts) / FULL_INTERVAL_PARTS).min(1.0);
+    (limits::LONG_TXN_INTERVAL_MS as f64 * (excess * size).powi(2)) as u64
 }
 
 impl Core {

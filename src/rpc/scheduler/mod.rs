@@ -295,13 +295,12 @@ impl Core {
                     return Some(Resource::Cpu);
                 }
                 // One response of such a transaction can take tens of megabytes, too much for each connection to have one.
-                let is_long =
-                    |it: &Job| matches!(&it.work, Work::Call(_, Some(it)) if it.is_long_txn());
                 let (responses, last_ms) =
                     (&connection.large_responses, self.scheduler.last_long_txn_ms);
-                if first.is_some_and(is_long)
+                if let Some(Job { work: Work::Call(_, Some(txn)), .. }) = first
+                    && txn.is_long_txn()
                     && responses.fair_share_of(2).is_some()
-                    && self.now_ms < last_ms + long_txn::interval_ms(responses.total())
+                    && self.now_ms < last_ms + long_txn::interval_ms(txn.parts, responses.total())
                 {
                     return Some(Resource::Output);
                 }

@@ -227,6 +227,22 @@ fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_m
     assert_eq!(started_after(400), 3, "the interval grows with the memory");
     assert_eq!(started_after(8_000), 4, "the connections of the others are closed");
     assert!(!fixture.server.core.scheduler.has_large_writes(), "unread responses must stop none");
+    let short =
+        txn(vec![
+            op(Request::RequestTxn(txn(vec![op(Request::RequestTxn(txn(Vec::new()))); 50])));
+            50
+        ]);
+    let mut other = fixture.connect();
+    for _ in 0..3 {
+        let stream = other.call(fixture, TXN, &short);
+        for _ in 0..100 {
+            fixture.now_ms += 10;
+            fixture.turn();
+            fixture.finish_log_write();
+        }
+        other.take(fixture);
+        assert_eq!(other.status(stream).0, Some("0"), "a shorter one must wait far less");
+    }
 }
 
 #[test]
