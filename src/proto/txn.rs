@@ -42,10 +42,10 @@ pub(crate) fn decode_txn_up_to(
     Ok(decoder.step(parts_max)?.map(|txn| (txn, decoder.parts)))
 }
 
-/// The most fields of a client's operation or compare. The largest has 13. Decoding is slow if a megabyte repeats them.
+/// The most fields of a client's operation, compare, or request other than a transaction. The largest has 13. Decoding is slow if a megabyte repeats them.
 const FIELDS_MAX: usize = 64;
 
-/// Whether an operation or a compare has more than [`FIELDS_MAX`] fields, with those of its groups.
+/// Whether such a message has more than [`FIELDS_MAX`] fields, with those of its groups.
 #[inline]
 pub(crate) fn is_padded(mut message: &[u8]) -> bool {
     // A field has at least one byte.

@@ -11,6 +11,7 @@ use prost::encoding::{
 use super::error::{self, RpcError};
 use crate::grpc;
 use crate::h2::encode_block;
+use crate::proto::is_padded;
 
 /// The encoded HTTP/2 response headers that precede the first message of every gRPC response.
 pub static HEADERS: LazyLock<Vec<u8>> =
@@ -139,6 +140,9 @@ impl Message {
 
 /// Decodes a protobuf request. Its `bytes` fields share the memory of `message`, and are not copied.
 pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
+    if is_padded(&message) {
+        return Err(error::TOO_MANY_FIELDS);
+    }
     M::decode(message).map_err(|_| error::MALFORMED_MESSAGE)
 }
 

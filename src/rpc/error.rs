@@ -83,7 +83,7 @@ errors! {
     CORRUPT, DataLoss, "etcdserver: corrupt cluster";
     // Depending on its build, etcd has a normal or a no-break space after the colon.
     MALFORMED_MESSAGE, Internal, "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";
-    TOO_MANY_FIELDS, InvalidArgument, "ringd: an operation or a compare has more than 64 protobuf fields";
+    TOO_MANY_FIELDS, InvalidArgument, "ringd: a request or an operation has more than 64 protobuf fields";
     DEADLINE_EXCEEDED, DeadlineExceeded, "context deadline exceeded";
     BAD_DOWNGRADE_FORMAT, InvalidArgument, "etcdserver: wrong downgrade target version format";
     BAD_DOWNGRADE_TARGET, InvalidArgument, "etcdserver: invalid downgrade target version";

@@ -161,6 +161,7 @@ fn operations_that_repeat_their_fields_are_refused_before_they_are_decoded() {
             ("Put", keys.clone()),
             ("Range", keys.clone()),
             ("DeleteRange", keys.clone()),
+            ("RangeStream", keys.clone()),
             ("Txn", field(1, &field(3, b"a").repeat(count))),
             ("Txn", field(2, &field(2, &field(1, b"a")).repeat(count))),
             ("Txn", [many.encode_to_vec(), in_txn.clone()].concat()),

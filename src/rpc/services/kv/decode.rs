@@ -6,7 +6,7 @@ use super::validate::{self, cost};
 use crate::apply::envelope::Kind;
 use crate::mvcc::is_read_only;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
-use crate::proto::{TxnDecoder, decode_txn, is_padded};
+use crate::proto::{TxnDecoder, decode_txn};
 use crate::rpc::encode::decode;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::limits;
@@ -46,9 +46,6 @@ impl DecodedRequest {
     pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> DecodedRequest {
         let (mut cost, mut is_cheap) = (0, false);
         let request = match method {
-            Method::Put | Method::DeleteRange | Method::Range if is_padded(&message) => {
-                Err(error::TOO_MANY_FIELDS)
-            }
             Method::Put => decode(message).and_then(|put| {
                 (cost, is_cheap) = (cost::put(&put), !put.ignore_value);
                 validate::put(&put).map(|()| ValidRequest::Write(Kind::Put))
