@@ -10,7 +10,9 @@ use rustc_hash::FxHashMap;
 
 use super::fair_queue::{Tier, User};
 use super::{Class, FlowId, Scheduler};
+use crate::grpc::Decoder;
 use crate::h2::StreamId;
+use crate::node::LARGE_REQUEST_BYTES;
 use crate::rpc::error::RpcError;
 use crate::rpc::streaming::SliceStatus;
 use crate::rpc::streaming::sorts::Sorts;
@@ -185,7 +187,9 @@ impl Core {
         let scheduler = &self.scheduler;
         let mut is_modest_renewal = || {
             connections.stream(key).is_some_and(|(connection, stream)| {
-                matches!(connection.calls.get(&stream), Some(Call::KeepAlive(_)))
+                // One that is long or compressed could take the whole turn, and no share would pay for it.
+                let is_short = |it: &Decoder| !it.has_compressed_message() && it.announced_bytes().is_none_or(|bytes| bytes <= LARGE_REQUEST_BYTES);
+                matches!(connection.calls.get(&stream), Some(Call::KeepAlive(it)) if is_short(&it.decoder))
                     && connection.renewals.bytes() < limits::FEW_CALLS * limits::RENEWAL_BYTES
             })
         };

@@ -376,6 +376,23 @@ fn compressed_requests_of_many_connections_reserve_their_memory_and_let_small_on
 }
 
 #[test]
+fn compressed_renewals_on_new_streams_do_not_pass_waiting_reads() {
+    let mut flood = Flood::new(2);
+    // An unknown field of a megabyte.
+    let renewal = compressed(&put("", vec![0; 1_000_000]));
+    flood.fixture.server.core.scheduler.charge(limits::TURN_COST);
+    flood.call(1, RANGE, &RangeRequest { serializable: true, ..get("a") });
+    for _ in 0..10 {
+        flood.turn();
+        let Flood { fixture, peers, .. } = &mut flood;
+        let path = "/etcdserverpb.Lease/LeaseKeepAlive";
+        let stream = peers[0].open(fixture, path, &[(b"grpc-encoding", b"gzip")]);
+        peers[0].send(fixture, &frame(0, 0, stream, &renewal));
+    }
+    assert_eq!(flood.open, []);
+}
+
+#[test]
 fn held_requests_of_an_http1_stream_share_a_turn() {
     let mut flood = Flood::new(1);
     let server = &mut flood.fixture.server;
