@@ -675,12 +675,14 @@ fn refusals_after_a_denial_are_compactions_for_the_grpc_proxy_unless_a_login_may
 }
 
 #[test]
-fn watcher_that_resumes_from_the_future_header_revision_is_refused() {
+fn watcher_that_resumes_from_the_future_header_revision_ends_as_compacted() {
     let mut world = World::new();
     let stream = world.watch(&[]);
-    (-1..3).for_each(|it| watch_as_proxy(&mut world, stream, END_REVISION + it));
-    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
-    assert_eq!(Vec::from_iter(all.iter().map(|it| it.canceled)), [false, true, true, false]);
+    for start in [END_REVISION + 1, END_REVISION as f64 as i64, i64::MAX - 2] {
+        watch_as_proxy(&mut world, stream, start);
+    }
+    assert_eq!(ends(&world, stream), [(END_REVISION, 2); 2]);
+    assert_eq!(world.fixture.server.core.watch.hub.len(), 1);
 }
 
 #[test]

@@ -27,9 +27,10 @@ impl Signs {
     }
 }
 
-/// Whether another client resumes from the header of such an end. It would wait forever.
+/// Whether a client resumes from the header of such an end. It would wait forever.
 pub(super) fn follows_end(start_revision: i64) -> bool {
-    (END_REVISION..=END_REVISION + 1).contains(&start_revision)
+    // A client may have rounded the revision to a double.
+    start_revision.abs_diff(END_REVISION) <= 2_048
 }
 
 /// The proxy watches with both of these options. Nothing else identifies it on all its connections.
@@ -37,13 +38,12 @@ pub(super) fn may_have_sent(create: &WatchCreateRequest) -> bool {
     create.prev_kv && create.progress_notify
 }
 
-/// Refuses a watcher with an end that the proxy passes on. It would have begun at the revision `start`, or without one at `next`.
+/// Refuses a watcher with an end that the proxy passes on.
 pub(super) fn refusal(
     watch_id: i64,
-    (start, next): (i64, i64),
+    compact_revision: i64,
     cancel_reason: Cow<'static, str>,
 ) -> Control {
-    let compact_revision = if start > 0 { start } else { next };
     Control { watch_id, created: false, canceled: true, compact_revision, cancel_reason }
 }
 

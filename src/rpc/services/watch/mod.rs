@@ -348,8 +348,13 @@ impl Core {
     ) -> Control {
         let refused = |cancel_reason: &'static str| refusal(cancel_reason.into());
         // etcd reports a negative revision as compacted.
-        if create.start_revision < 0 || grpc_proxy::follows_end(create.start_revision) {
+        if create.start_revision < 0 {
             return refused(COMPACTED);
+        }
+        let next = self.node.applier.mvcc.current_revision() + 1;
+        if grpc_proxy::follows_end(create.start_revision) {
+            let id = call.choose_id(create.watch_id);
+            return id.map_or_else(refused, |id| grpc_proxy::refusal(id, next, COMPACTED.into()));
         }
         let may_be_proxy = grpc_proxy::may_have_sent(&create);
         call.proxy.is_possible |= may_be_proxy;
@@ -363,8 +368,8 @@ impl Core {
                 && (call.proxy.needs_compaction(&denied) || awaits_check)
                 && let Ok(id) = call.choose_id(create.watch_id)
             {
-                let next = self.node.applier.mvcc.current_revision() + 1;
-                return grpc_proxy::refusal(id, (create.start_revision, next), reason);
+                let first = if create.start_revision > 0 { create.start_revision } else { next };
+                return grpc_proxy::refusal(id, first, reason);
             }
             return refusal(reason);
         }
