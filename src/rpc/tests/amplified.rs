@@ -227,12 +227,11 @@ fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_m
     assert_eq!(started_after(400), 3, "the interval grows with the memory");
     assert_eq!(started_after(8_000), 4, "the connections of the others are closed");
     assert!(!fixture.server.core.scheduler.has_large_writes(), "unread responses must stop none");
-    let short =
-        txn(vec![
-            op(Request::RequestTxn(txn(vec![op(Request::RequestTxn(txn(Vec::new()))); 50])));
-            50
-        ]);
+    let nest = |inner: TxnRequest| txn(vec![op(Request::RequestTxn(inner)); 56]);
+    let short = nest(nest(TxnRequest::default()));
+    assert!(56 * 56 > 3 * fixture.server.core.options.max_txn_ops, "it must count as long");
     let mut other = fixture.connect();
+    other.send(fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
     for _ in 0..3 {
         let stream = other.call(fixture, TXN, &short);
         for _ in 0..100 {
