@@ -177,17 +177,17 @@ fn unneeded_of_all(
             point = timeline.segments[at].from;
         }
     }
-    // Only the first segment of entries without a snapshot shows whether that has failed or is lost. So they expire together.
-    let (leftovers, mut stranded) = (Leftovers::of(timeline), BTreeSet::new());
+    // Orphaned segments expire together, because only the first one shows whether their snapshot has failed or is lost.
+    let (leftovers, mut orphan_starts) = (Leftovers::of(timeline), BTreeSet::new());
     for (at, name) in timeline.segments.iter().enumerate().rev() {
         let stays =
             || !is_old(name.to, (name.writer, name.last_ms)) && !leftovers.has_segment(name);
         if timeline.merged_ms[at].is_none()
             && !timeline.is_restorable(name.from)
-            && (stranded.contains(&name.to) || stays())
+            && (orphan_starts.contains(&name.to) || stays())
         {
             is_needed[at] = true;
-            stranded.insert(name.from);
+            orphan_starts.insert(name.from);
         }
     }
     let snapshots = timeline.snapshots.iter().filter(|name| old.get(&name.at) == Some(&false));

@@ -162,7 +162,7 @@ impl Defrag {
         self.wanted > self.met
     }
 
-    /// Whether a request waits for a defragmentation, and that for a checkpoint.
+    /// Whether a requested defragmentation is waiting for a checkpoint.
     pub(super) fn has_client_at_checkpoint(&self) -> bool {
         self.is_awaited() && matches!(self.stage, Stage::Settling { .. })
     }

@@ -48,7 +48,7 @@ impl LongTxns {
     }
 }
 
-/// The time between a long transaction and one of `parts`, while large responses take `bytes`, and that is too much.
+/// The delay before the next long transaction, which has `parts`. It applies while large responses take too many `bytes`.
 pub(super) fn interval_ms(parts: u32, bytes: usize) -> u64 {
     let excess = (bytes as f64 / (2 * limits::LARGE_RESPONSES_BYTES_MAX) as f64).clamp(1.0, 6.0);
     let size = (f64::from(parts) / FULL_INTERVAL_PARTS).min(1.0);

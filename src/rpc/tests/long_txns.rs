@@ -154,7 +154,7 @@ fn operations_that_repeat_their_fields_are_refused_before_they_are_decoded() {
     for (count, status) in [(64, "0"), (65, "3")] {
         let keys = field(1, b"a").repeat(count);
         let in_txn = field(2, &field(2, &keys));
-        // The last operation of this one is decoded in a step.
+        // The repeated fields follow many other operations.
         let many =
             txn(vec![Request::RequestTxn(txn(vec![Request::RequestTxn(txn(Vec::new())); 46])); 46]);
         for (method, message) in [

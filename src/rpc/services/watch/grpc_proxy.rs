@@ -9,21 +9,21 @@ use crate::rpc::error::{self, RpcError};
 /// The header revision of such an end. With the real one, the proxy would join each new watch from a later revision to the ended one.
 pub(super) const END_REVISION: i64 = 7_777_777_777_777_777_777;
 
-/// What a watch stream has shown of the proxy.
+/// The state of a watch stream that may belong to the proxy.
 #[derive(Default)]
-pub(super) struct Signs {
-    /// Whether it has had a watcher that the proxy [may have sent](may_have_sent). The proxy's own watchers share that stream.
-    pub is_possible: bool,
+pub(super) struct StreamState {
+    /// Whether the stream has had a watcher that the proxy [may have sent](may_have_sent). The proxy's own watchers share that stream.
+    pub may_be_proxy: bool,
     /// Whether a watcher has lost its permission, so that its client may watch again on this stream.
     pub has_denial: bool,
     /// Whether the stream then had no user, so that no new watcher can be permitted.
-    pub is_stranded: bool,
+    pub lacks_user: bool,
 }
 
-impl Signs {
+impl StreamState {
     /// Whether `denied` must be a [`refusal`]. Other clients log in again at errors about their token, so those mostly stay.
     pub fn needs_compaction(&self, denied: &RpcError) -> bool {
-        self.is_stranded || (self.has_denial && *denied == error::PERMISSION_DENIED)
+        self.lacks_user || (self.has_denial && *denied == error::PERMISSION_DENIED)
     }
 }
 

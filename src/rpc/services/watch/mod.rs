@@ -90,7 +90,7 @@ pub struct WatchCall {
     /// Its user, if it has one. That can be known before authentication is enabled.
     who: Option<Box<Identity>>,
     subscription: early_progress::Subscription,
-    proxy: grpc_proxy::Signs,
+    proxy: grpc_proxy::StreamState,
 }
 
 struct Watching {
@@ -357,7 +357,7 @@ impl Core {
             return id.map_or_else(refused, |id| grpc_proxy::refusal(id, next, COMPACTED.into()));
         }
         let may_be_proxy = grpc_proxy::may_have_sent(&create);
-        call.proxy.is_possible |= may_be_proxy;
+        call.proxy.may_be_proxy |= may_be_proxy;
         let key = watch_key(create.key);
         // As in etcd, a denial does not end the stream.
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {

@@ -214,7 +214,7 @@ impl Core {
         // A client with a certificate may have a password too, for which it could not get a token yet.
         let lacks_token = call.who.is_none() || (has_certificate && is_enabled_since);
         // The proxy accepts no certificate with a name for itself. It cannot log in.
-        let may_be_proxy = call.proxy.is_possible && !has_certificate;
+        let may_be_proxy = call.proxy.may_be_proxy && !has_certificate;
         if lacks_token && !may_be_proxy {
             return match call.long {
                 // No trailers can be sent in the middle of a message.
@@ -224,7 +224,7 @@ impl Core {
         }
         let auth = &self.node.applier.auth;
         call.proxy.has_denial |= may_be_proxy;
-        call.proxy.is_stranded |=
+        call.proxy.lacks_user |=
             may_be_proxy && call.who.as_ref().is_none_or(|who| !auth.has_user(who));
         call.watchers.remove(&watch_id);
         call.bytes -= bytes as usize;
