@@ -6,11 +6,9 @@
 //! +----------------+----------------------+---------------- - -
 //! ```
 
-use std::io::Read;
-
 use bytes::{Buf, Bytes, BytesMut};
-use flate2::read::GzDecoder;
 
+use super::gzip;
 use super::status::{Code, Status};
 
 pub const PREFIX_LEN: usize = 5;
@@ -138,7 +136,7 @@ impl Decoder {
         };
         self.message = None;
         if is_compressed {
-            return decompress(&message, self.max_message_bytes).map(Some);
+            return gzip::decompress(&message, self.max_message_bytes).map(Some);
         }
         Ok(Some(message))
     }
@@ -158,28 +156,24 @@ impl Decoder {
     /// Whether [`Decoder::next_message`] will decompress a message, which can take a thousand times its size.
     #[inline]
     pub(crate) fn has_compressed_message(&self) -> bool {
-        if !self.accepts_gzip {
-            return false;
-        }
-        let mut bytes = Buf::chain(&self.partial[..], &self.rest[..]);
-        match self.message {
-            Some(prefix) => prefix.is_compressed && bytes.remaining() >= prefix.len,
-            None => {
-                bytes.try_get_u8() == Ok(1)
-                    && bytes.try_get_u32().is_ok_and(|len| bytes.remaining() >= len as usize)
-            }
-        }
+        self.accepts_gzip && self.compressed_message().is_some()
     }
 
-    /// The sizes of the complete compressed message before and after its decompression, unless that fails. This keeps no output.
+    /// The size of the complete compressed message, and the most that it can grow to.
     pub(crate) fn compressed_sizes(&self) -> Option<(usize, usize)> {
+        let mut message = self.compressed_message()?;
+        let len = message.remaining();
+        message.advance(len.checked_sub(gzip::SIZE_LEN)?);
+        Some((len, self.max_message_bytes.min(message.get_u32_le() as usize)))
+    }
+
+    fn compressed_message(&self) -> Option<impl Buf> {
         let mut bytes = Buf::chain(&self.partial[..], &self.rest[..]);
-        let len = self.message.map(|it| it.len).or_else(|| {
-            bytes.try_get_u8().and_then(|_| bytes.try_get_u32()).ok().map(|it| it as usize)
+        let Prefix { len, is_compressed } = self.message.or_else(|| {
+            let is_compressed = bytes.try_get_u8().ok()? == 1;
+            Some(Prefix { len: bytes.try_get_u32().ok()? as usize, is_compressed })
         })?;
-        let mut reader =
-            GzDecoder::new(Buf::take(bytes, len).reader()).take(self.max_message_bytes as u64);
-        std::io::copy(&mut reader, &mut std::io::sink()).ok().map(|bytes| (len, bytes as usize))
+        (is_compressed && bytes.remaining() >= len).then(|| bytes.take(len))
     }
 
     /// Whether the decoder holds no part of any message.
@@ -271,25 +265,6 @@ impl Decoder {
             self.rest.advance(part);
         }
     }
-}
-
-/// Decompresses a gzip message. Fails as soon as the output exceeds `max_bytes`, so that a decompression bomb cannot
-/// exhaust memory.
-#[cold]
-fn decompress(message: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
-    let mut plain = Vec::new();
-    let mut reader = GzDecoder::new(message).take(max_bytes as u64 + 1);
-    if let Err(error) = reader.read_to_end(&mut plain) {
-        // Only the text before the last colon is grpc-go's; the rest comes from flate2.
-        let text = format!("grpc: failed to read decompressed data: {error}");
-        return Err(Status::new(Code::Internal, text));
-    }
-    if plain.len() > max_bytes {
-        let text =
-            format!("grpc: received message after decompression larger than max {max_bytes}");
-        return Err(Status::new(Code::ResourceExhausted, text));
-    }
-    Ok(plain.into())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! encoding or services.
 
 mod framing;
+mod gzip;
 mod status;
 mod timeout;
 

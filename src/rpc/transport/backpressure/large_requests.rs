@@ -295,7 +295,6 @@ impl Core {
         };
         let Some((compressed, bytes)) = call.decoder.compressed_sizes() else { return true };
         let deadline_ms = call.client_deadline_ms;
-        self.scheduler.charge(bytes as u64 * limits::INFLATED_BYTE_COST);
         if bytes <= (compressed * limits::UNRESERVED_EXPANSION).max(limits::UNRESERVED_BYTES) {
             return true;
         }
