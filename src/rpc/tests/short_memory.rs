@@ -1,5 +1,7 @@
 //! Clients that keep ever more watchers, streams, leases or connections are refused before others.
 
+use std::collections::BTreeMap;
+
 use super::fixture::frame;
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use super::greedy_streams::{WATCH, create};
@@ -182,6 +184,32 @@ fn connections_with_the_most_unread_responses_are_closed_before_memory_runs_out(
         let closed = peers.iter().filter(|it| fixture.endpoint().should_close(it.id)).count();
         assert_eq!(closed, 29);
     }
+}
+
+#[test]
+fn responses_do_not_pile_up_at_a_stalled_worker_although_connections_are_closed() {
+    let mut flood = Flood::with_worker(201, true);
+    flood.fill(1, 500_000);
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 27, used_bytes: 0 });
+    let read = RangeRequest { serializable: true, ..get("key/0") };
+    for peer in &mut flood.peers[1..] {
+        (0..10).for_each(|_| _ = peer.call(&mut flood.fixture, RANGE, &read));
+    }
+    flood.fixture.turn();
+    let (worker, mut queued) = (flood.fixture.worker.take(), BTreeMap::new());
+    for _ in 0..300 {
+        flood.fixture.turn();
+        flood.fixture.server.drain_dirty(&mut Vec::new());
+        queued.extend(flood.fixture.server.connections.iter().map(|it| (it.id, it.output.bytes())));
+    }
+    let (all, open) = (queued.values().sum::<usize>(), flood.fixture.server.connections.len());
+    assert!(all < 64 << 20 && open < 201, "{all} bytes, {open} connections");
+    let Flood { fixture, peers, .. } = &mut flood;
+    fixture.worker = worker;
+    let stream = peers[0].call(fixture, PUT, &put("a", vec![]));
+    (0..5).for_each(|_| fixture.settle());
+    peers[0].take(fixture);
+    assert_eq!(peers[0].status(stream).0, Some("0"));
 }
 
 #[test]

@@ -25,6 +25,10 @@ impl Connection {
     #[inline]
     fn output(&mut self) -> (usize, Limits) {
         let queued = self.count_output();
+        // Otherwise the output of other connections would replace that which a stalled worker has not freed.
+        if self.remote.as_ref().is_some_and(|it| it.awaits_aborts()) {
+            return (queued, Limits { soft: limits::STREAM_OUTPUT_MIN_BYTES, scan: 0, hard: 0 });
+        }
         let share = self.output.fair_share().unwrap_or(usize::MAX);
         let scan = share.clamp(limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
         let soft = share.clamp(limits::STREAM_OUTPUT_MIN_BYTES, CONNECTION_OUTPUT_SOFT_BYTES);

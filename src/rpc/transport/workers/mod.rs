@@ -38,6 +38,7 @@ pub struct WorkerEvents {
     received_bytes: usize,
     sent_bytes: usize,
     read_jobs_done: usize,
+    aborts_done: usize,
     /// During shutdown, tells the main thread how far the I/O worker thread has got with sending. The main thread sends
     /// output to the worker in numbered batches, and this is the number of the last batch that is completely written to
     /// the sockets.

@@ -1,7 +1,7 @@
 //! The server's proxy for a connection on an I/O worker. Each operation on the proxy becomes a command to that worker.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
 use std::rc::Rc;
 
@@ -16,6 +16,7 @@ pub struct Remote {
     /// The ID under which the I/O worker thread knows this connection. The main thread uses a different ID.
     pub(super) id: ConnId,
     commands: Rc<RefCell<WorkerCommands>>,
+    aborts: Rc<Cell<usize>>,
     /// Output bytes of this connection that were handed to the I/O worker thread, and that it has not yet reported as
     /// sent.
     pub(in crate::rpc) queued_total: usize,
@@ -27,16 +28,27 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub(super) fn new(worker: usize, id: ConnId, commands: Rc<RefCell<WorkerCommands>>) -> Remote {
+    pub(super) fn new(
+        worker: usize,
+        id: ConnId,
+        commands: Rc<RefCell<WorkerCommands>>,
+        aborts: Rc<Cell<usize>>,
+    ) -> Remote {
         Remote {
             worker,
             id,
             commands,
+            aborts,
             queued_total: 0,
             pinned_bytes: 0,
             queued: FxHashMap::default(),
             is_paused: false,
         }
+    }
+
+    /// Whether the worker still holds the output of aborted connections, which no total counts any more.
+    pub(in crate::rpc) fn awaits_aborts(&self) -> bool {
+        self.aborts.get() > 0
     }
 
     pub(super) fn command(&self, command: WorkerCommand) {

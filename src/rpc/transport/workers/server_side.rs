@@ -1,6 +1,6 @@
 //! The server's side of the I/O workers: handles their events, and collects commands for them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
@@ -21,6 +21,8 @@ pub struct Relay {
     ids: FxHashMap<ConnId, ConnId>,
     paused: Vec<ConnId>,
     read_jobs: usize,
+    /// The number of aborted connections whose output the worker has not dropped yet.
+    aborts: Rc<Cell<usize>>,
     /// The sequence number of the last batch of commands that was handed to the I/O worker thread.
     number: u64,
     is_stopping: bool,
@@ -60,6 +62,7 @@ impl Server {
         core.metrics.count(Count::SentBytes, events.sent_bytes as u64);
         let relay = &mut core.workers[worker];
         relay.read_jobs -= events.read_jobs_done;
+        relay.aborts.update(|it| it - events.aborts_done);
         relay.flushed = relay.flushed.max(events.flushed);
         for (worker_id, report) in events.list {
             if let WorkerEvent::Connected(kind) = report {
@@ -72,7 +75,8 @@ impl Server {
     }
 
     fn connect_remote(&mut self, worker: usize, worker_id: ConnId, kind: ListenerKind) {
-        let remote = Remote::new(worker, worker_id, self.core.workers[worker].commands.clone());
+        let Relay { commands, aborts, .. } = &self.core.workers[worker];
+        let remote = Remote::new(worker, worker_id, commands.clone(), aborts.clone());
         let Some(connection) =
             self.connect(kind, self.core.now_ms).and_then(|id| self.connections.get(id))
         else {
@@ -121,6 +125,7 @@ impl Server {
         match self.connections.get(id).and_then(|it| it.remote.as_ref()) {
             Some(remote) => {
                 remote.command(WorkerCommand::Abort);
+                self.core.workers[remote.worker].aborts.update(|it| it + 1);
                 self.core.workers[remote.worker].ids.remove(&remote.id);
             }
             None => self.connections.aborted.push(id),

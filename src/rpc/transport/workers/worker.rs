@@ -107,6 +107,10 @@ impl IoWorker {
         commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
         self.outbox.events.read_jobs_done += all - self.read_jobs.len();
         for (id, command) in commands.list {
+            if matches!(command, WorkerCommand::Abort) {
+                self.outbox.events.aborts_done += 1;
+                self.outbox.is_urgent = true;
+            }
             // The connection may have closed while the commands were in flight.
             if let Some(connection) = self.connections.get_mut(&id) {
                 connection.touch(id, &mut self.dirty);
