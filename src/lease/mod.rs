@@ -55,6 +55,12 @@ struct Lease {
     is_checkpoint_proposed: bool,
 }
 
+impl Lease {
+    fn is_checkpointed(&self) -> bool {
+        self.is_checkpoint_proposed || self.remaining_s > 0
+    }
+}
+
 pub struct Lessor {
     /// All leases. A lease's index in this slab also identifies its timer in the timing wheel.
     leases: Slab<Lease>,
@@ -116,7 +122,16 @@ impl Lessor {
     /// Resets a lease to its full TTL, and returns that TTL in seconds. Returns `None` if the lease does not exist or
     /// has expired. Callers check [`Lessor::is_expired`] first, and wait for the revocation in that case.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<i64> {
-        let token = *self.by_id.get(&id)?;
+        self.renew_at(*self.by_id.get(&id)?, now_ms)
+    }
+
+    /// Like [`Lessor::renew`], but also returns `None` if the lease [is checkpointed](Lessor::is_checkpointed).
+    pub(crate) fn renew_unless_checkpointed(&mut self, id: LeaseId, now_ms: u64) -> Option<i64> {
+        let token = *self.by_id.get(&id).filter(|it| !self.leases[**it].is_checkpointed())?;
+        self.renew_at(token, now_ms)
+    }
+
+    fn renew_at(&mut self, token: usize, now_ms: u64) -> Option<i64> {
         let lease = self.leases.get(token)?;
         if lease.expiry_ms <= now_ms {
             return None;
@@ -194,7 +209,7 @@ impl Lessor {
     /// Whether a checkpoint of the lease's remaining TTL has been proposed or applied. If so, the next leader may give
     /// the lease less than its full TTL.
     pub fn is_checkpointed(&self, id: LeaseId) -> bool {
-        self.lease(id).is_some_and(|lease| lease.is_checkpoint_proposed || lease.remaining_s > 0)
+        self.lease(id).is_some_and(Lease::is_checkpointed)
     }
 
     /// Sets each lease that has a checkpoint to the remaining TTL recorded there, plus `extra_ms`. A new leader calls

@@ -155,6 +155,8 @@ pub const TOKEN_BYTES_FREE: usize = 512;
 /// lease is revoked). The limit is ample, because a client renews each lease only once per third of its TTL.
 pub const KEEP_ALIVE_QUEUE_MAX: usize = 1_024;
 
+/// The cost of a lease renewal without authentication. It needs no new stream and no read of the store.
+pub const RENEWAL_COST: u64 = CALL_COST / 2;
 /// The estimated memory of an unanswered lease renewal.
 pub const RENEWAL_BYTES: usize = 256;
 /// While all unanswered renewals take more than this, those of connections with more than an equal share wait. Chosen well

@@ -193,8 +193,16 @@ impl Node {
             return number;
         }
         let request = LeaseRequest { from, number, kind, lease };
-        let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms, is_unchecked, user };
-        leases.pending.insert(number, pending);
+        let (is_own, retry_ms) =
+            (user.is_none() && self.raft.leader() == Some(from), now_ms + LEASE_RETRY_MS);
+        leases
+            .pending
+            .insert(number, Pending { request, since_ms: now_ms, retry_ms, is_unchecked, user });
+        // This saves the leader a search for the request.
+        if is_own {
+            leases.new.push(request);
+            return number;
+        }
         // Without a leader this sends nothing, and the request waits for its retry.
         self.forward_lease_request(number);
         number
@@ -400,6 +408,13 @@ impl Node {
     fn serve_lease_request(&mut self, request: LeaseRequest) {
         let now_ms = self.now_ms;
         let lease = request.lease;
+        // The usual case needs only one lookup of the lease.
+        if request.kind == RequestKind::Renew
+            && self.applier.level >= version::LEASE_CHECKPOINTS
+            && let Some(ttl_s) = self.applier.lessor.renew_unless_checkpointed(lease, now_ms)
+        {
+            return self.send_lease_response(request, LeaseResponse::Renewed { ttl_s });
+        }
         let has_checkpoint = self.may_have_checkpoint(lease);
         let lessor = &mut self.applier.lessor;
         let response = match request.kind {

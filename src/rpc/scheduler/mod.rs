@@ -381,10 +381,16 @@ impl Core {
     /// Like [`Core::measure`], for work within a step that the clock measures already.
     #[inline]
     pub(crate) fn estimate(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
+        self.estimate_from(limits::CALL_COST, work)
+    }
+
+    /// Like [`Core::estimate`], for work that costs `base` without its use of the store.
+    #[inline]
+    pub(crate) fn estimate_from(&mut self, base: u64, work: impl FnOnce(&mut Core)) -> u64 {
         let total = |core: &Core| core.node.applier.store.cost() + core.json_cost.get();
         let before = total(self);
         work(self);
-        let cost = limits::CALL_COST + total(self).saturating_sub(before);
+        let cost = base + total(self).saturating_sub(before);
         self.scheduler.spent += cost;
         cost
     }

@@ -103,13 +103,23 @@ impl Core {
             return Ok(SliceStatus::Waits);
         }
         let (credentials, mut result) = (&connection.credentials(stream), Ok(None));
-        self.estimate(|core| result = core.permit_renewal(credentials, lease, batch, state));
+        // With authentication, the token is checked too.
+        let base = if batch.is_none() { limits::RENEWAL_COST } else { limits::CALL_COST };
+        self.estimate_from(base, |core| {
+            result = core.permit_renewal(credentials, lease, batch, state)
+        });
         let Some(permit) = result? else { return Ok(SliceStatus::Waits) };
         self.renew(connection, stream, lease, permit);
         // Most renewals arrive alone, and need no second pass.
-        let is_last = |call: &Call| matches!(call, Call::KeepAlive(call) if !call.is_held && call.decoder.is_between_messages());
-        if connection.calls.get(&stream).is_some_and(is_last) {
+        if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream)
+            && call.decoder.is_between_messages()
+        {
+            let was_held = std::mem::take(&mut call.is_held);
             connection.release(stream);
+            if was_held {
+                // The release may have queued a window update.
+                connections.touch(key.connection);
+            }
             return Ok(SliceStatus::Finished);
         }
         Ok(SliceStatus::More)
@@ -256,7 +266,9 @@ impl Core {
 }
 
 fn renewed(header: &Header, id: LeaseId, ttl: i64) -> Message {
-    let mut message = Message::new(header, b"");
+    // Each of the two fields has a key and up to ten bytes.
+    let mut message = Message::with_capacity(header.field_len() + 22);
+    header.encode(message.out());
     if id.0 != 0 {
         int64::encode(2, &id.0, message.out());
     }
