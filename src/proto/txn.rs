@@ -47,7 +47,7 @@ const FIELDS_MAX: usize = 64;
 
 /// Whether such a message has more than [`FIELDS_MAX`] fields, with those of its groups.
 #[inline]
-pub(crate) fn is_padded(mut message: &[u8]) -> bool {
+fn is_padded(mut message: &[u8]) -> bool {
     // A field has at least one byte.
     if message.len() <= FIELDS_MAX {
         return false;
@@ -61,6 +61,29 @@ pub(crate) fn is_padded(mut message: &[u8]) -> bool {
         Err(_) => false,
     };
     (0..FIELDS_MAX).all(|_| has_field())
+}
+
+/// Whether a message [is padded](is_padded), or one of the messages in the fields with the numbers `nested`.
+#[inline]
+pub(crate) fn has_padded_part(mut message: &[u8], nested: &[u32]) -> bool {
+    if is_padded(message) {
+        return true;
+    }
+    while !nested.is_empty()
+        && let Ok((field, kind)) = decode_key(&mut message)
+    {
+        let mut part = message;
+        if skip_field(kind, field, &mut message, DecodeContext::default()).is_err() {
+            return false;
+        }
+        if kind == WireType::LengthDelimited
+            && nested.contains(&field)
+            && decode_varint(&mut part).is_ok_and(|len| is_padded(&part[..len as usize]))
+        {
+            return true;
+        }
+    }
+    false
 }
 
 pub(crate) struct TxnDecoder {

@@ -11,7 +11,7 @@ use prost::encoding::{
 use super::error::{self, RpcError};
 use crate::grpc;
 use crate::h2::encode_block;
-use crate::proto::is_padded;
+use crate::proto::has_padded_part;
 
 /// The encoded HTTP/2 response headers that precede the first message of every gRPC response.
 pub static HEADERS: LazyLock<Vec<u8>> =
@@ -140,10 +140,21 @@ impl Message {
 
 /// Decodes a protobuf request. Its `bytes` fields share the memory of `message`, and are not copied.
 pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
-    if is_padded(&message) {
-        return Err(error::TOO_MANY_FIELDS);
-    }
+    decode_nested(message, &[])
+}
+
+/// Like [`decode`], for a request that has messages in the fields with the numbers `nested`.
+pub fn decode_nested<M: prost::Message + Default>(
+    message: Bytes,
+    nested: &[u32],
+) -> Result<M, RpcError> {
+    check_fields(&message, nested)?;
     M::decode(message).map_err(|_| error::MALFORMED_MESSAGE)
+}
+
+/// Refuses a request that would be slow to decode.
+pub fn check_fields(message: &[u8], nested: &[u32]) -> Result<(), RpcError> {
+    if has_padded_part(message, nested) { Err(error::TOO_MANY_FIELDS) } else { Ok(()) }
 }
 
 #[cfg(test)]

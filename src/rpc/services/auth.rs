@@ -18,7 +18,7 @@ use crate::proto::etcdserverpb::{
     InternalAuthenticateRequest,
 };
 use crate::rpc::access::{Credentials, Parked, TokenKind};
-use crate::rpc::encode::{Message, decode};
+use crate::rpc::encode::{Message, check_fields, decode, decode_nested};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::scheduler::fair_queue::{CREDIT, FairQueue, Tier, User};
@@ -215,6 +215,10 @@ impl Core {
         kind: Kind,
         message: Bytes,
     ) -> UnaryResult {
+        attempt!(check_fields(
+            &message,
+            if kind == Kind::RoleGrantPermission { &[2] } else { &[] }
+        ));
         let Ok(Some(request)) = auth::Request::decode(kind as u32, message.clone()) else {
             return error::MALFORMED_MESSAGE.into();
         };
@@ -247,7 +251,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> UnaryResult {
-        let mut request: AuthUserAddRequest = attempt!(decode(message));
+        let mut request: AuthUserAddRequest = attempt!(decode_nested(message, &[3]));
         // Take the password out of the request, so that it never reaches the log.
         let password = Secret::new(std::mem::take(&mut request.password));
         // A hash supplied by the client is ignored.

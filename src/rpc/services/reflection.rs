@@ -15,7 +15,7 @@ use crate::proto::reflection::{
     ServerReflectionRequest, ServerReflectionResponse, ServiceResponse,
 };
 use crate::rpc::Core;
-use crate::rpc::encode::{Message, decode};
+use crate::rpc::encode::{Message, decode_nested};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::limits;
 use crate::rpc::method::{METHODS, Method};
@@ -131,7 +131,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
-        let request: ServerReflectionRequest = decode(message)?;
+        let request: ServerReflectionRequest = decode_nested(message, &[5])?;
         let Some(connection) = connections.touch(caller.connection) else { return Ok(()) };
         // The responses cannot be paused, so a client that does not read them has to be rejected.
         if connection.is_full_for(Class::Read) {

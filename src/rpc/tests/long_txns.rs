@@ -142,13 +142,42 @@ fn transactions_beyond_the_input_of_an_iteration_are_decoded_later() {
     assert_eq!(flood.fixture.server.node().applier.counts.txns, 101, "the read is no entry");
 }
 
+fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+    let mut field = vec![number << 3 | 2];
+    prost::encoding::encode_varint(bytes.len() as u64, &mut field);
+    [&field, bytes].concat()
+}
+
+#[test]
+fn other_requests_that_repeat_their_fields_are_refused_at_every_depth() {
+    let mut flood = Flood::new(1);
+    let Flood { fixture, peers, .. } = &mut flood;
+    for count in [64, 65] {
+        let unknown = field(15, b"").repeat(count);
+        for (path, message) in [
+            ("etcdserverpb.Lease/LeaseGrant", unknown.clone()),
+            ("etcdserverpb.Auth/RoleAdd", unknown.clone()),
+            ("etcdserverpb.Auth/UserAdd", field(3, &unknown)),
+            ("etcdserverpb.Auth/RoleGrantPermission", field(2, &unknown)),
+            ("etcdserverpb.Watch/Watch", field(1, &unknown)),
+            ("etcdserverpb.Watch/Watch", field(3, &unknown)),
+            ("v3electionpb.Election/Proclaim", field(1, &unknown)),
+            ("v3electionpb.Election/Resign", field(1, &unknown)),
+            ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", field(5, &unknown)),
+        ] {
+            let stream = peers[0].open(fixture, &format!("/{path}"), &[]);
+            let framed = [&crate::grpc::encode_prefix(message.len())[..], &message].concat();
+            peers[0].send(fixture, &frame(0, 1, stream, &framed));
+            fixture.settle();
+            peers[0].take(fixture);
+            let text = peers[0].status(stream).1;
+            assert_eq!(text.ends_with("64 protobuf fields"), count > 64, "{path}: {text}");
+        }
+    }
+}
+
 #[test]
 fn operations_that_repeat_their_fields_are_refused_before_they_are_decoded() {
-    let field = |number: u8, bytes: &[u8]| {
-        let mut field = vec![number << 3 | 2];
-        prost::encoding::encode_varint(bytes.len() as u64, &mut field);
-        [&field, bytes].concat()
-    };
     let mut flood = Flood::new(1);
     let Flood { fixture, peers, .. } = &mut flood;
     for (count, status) in [(64, "0"), (65, "3")] {
@@ -156,7 +185,7 @@ fn operations_that_repeat_their_fields_are_refused_before_they_are_decoded() {
         let in_txn = field(2, &field(2, &keys));
         // The repeated fields follow many other operations.
         let many =
-            txn(vec![Request::RequestTxn(txn(vec![Request::RequestTxn(txn(Vec::new())); 46])); 46]);
+            txn(vec![Request::RequestTxn(txn(vec![Request::RequestTxn(txn(Vec::new())); 56])); 56]);
         for (method, message) in [
             ("Put", keys.clone()),
             ("Range", keys.clone()),

@@ -34,7 +34,7 @@ use crate::proto::v3electionpb::{
     ResignRequest,
 };
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
-use crate::rpc::encode::{Header, Message, decode};
+use crate::rpc::encode::{Header, Message, decode, decode_nested};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
@@ -203,7 +203,7 @@ impl Core {
                 call(Goal::Unlock, Bytes::new(), -1, request.key)
             }
             Method::Proclaim => {
-                let request: ProclaimRequest = decode(message)?;
+                let request: ProclaimRequest = decode_nested(message, &[1])?;
                 let leader = request.leader.ok_or(NO_LEADER_KEY)?;
                 let goal = Goal::Proclaim { value: request.value };
                 LockCall {
@@ -212,7 +212,7 @@ impl Core {
                 }
             }
             Method::Resign => {
-                let request: ResignRequest = decode(message)?;
+                let request: ResignRequest = decode_nested(message, &[1])?;
                 let leader = request.leader.ok_or(NO_LEADER_KEY)?;
                 LockCall {
                     revision: leader.rev,

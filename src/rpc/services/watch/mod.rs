@@ -35,7 +35,7 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use crate::rpc::access::{Credentials, watch_reason};
-use crate::rpc::encode::{Header, Message, decode};
+use crate::rpc::encode::{Header, Message, decode_nested};
 use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
@@ -248,7 +248,8 @@ impl Core {
         self.metrics.received(Method::Watch);
         self.node.applier.store.charge(message.len() as u64);
         let tag = self.note_request(connection, stream, Method::Watch, &message);
-        let result = decode(message).map(|it| self.answer_watch(connection, stream, tag, it));
+        let result = decode_nested(message, &[1, 2, 3])
+            .map(|it| self.answer_watch(connection, stream, tag, it));
         self.metrics.observe_since(Timing::WatchControl, began);
         result
     }
