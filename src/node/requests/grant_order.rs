@@ -28,7 +28,7 @@ struct Growth {
 
 impl Node {
     /// Marks the `entry` that grants `given` to `role`, if etcd is a member. The entry is deferred if its sort order matters
-    /// and a voter may run etcd. `earlier` is the number of unapplied grants for the role, if known.
+    /// and the majority may need etcd. `earlier` is the number of unapplied grants for the role, if known.
     pub(super) fn with_order(
         &mut self,
         entry: Bytes,
@@ -41,6 +41,7 @@ impl Node {
         }
         let mut members = self.applier.cluster.members();
         let unknown = members.find(|it| !it.is_learner && !self.has_run_ringd(it)).map(|it| it.id);
+        let unknown = unknown.filter(|_| self.may_need_etcd());
         let auth = &self.applier.auth;
         let depends_on_order = |earlier: usize| {
             let shares_key = earlier > 0 || auth.shares_key(role, given);
@@ -61,6 +62,16 @@ impl Node {
             );
         }
         Err(Refusal::Later)
+    }
+
+    /// Whether a voter of an unknown kind may be needed for a grant. During a migration from etcd, it probably runs etcd,
+    /// so even a majority that may fail at any moment is not enough.
+    fn may_need_etcd(&self) -> bool {
+        let (applier, voters) = (&self.applier, || self.applier.cluster.voters());
+        // A cluster from etcd gets a history ID and a higher level only once all members run ringd.
+        let may_be_migrating = applier.history().is_none() && applier.level <= 1;
+        let heard = voters().filter(|it| self.is_heard(NodeId(it.id))).count();
+        may_be_migrating || heard <= voters().count() / 2
     }
 
     /// Only `export` turns a ringd member into an etcd member, and that is for all members together.

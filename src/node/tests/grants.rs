@@ -226,23 +226,47 @@ fn snapshot_waits_briefly_for_the_second_entry_of_a_grant() {
     }
 }
 
-#[test]
-fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
+/// The role has twelve permissions, and the kind of a fourth voter is unknown. Returns a grant whose order matters.
+fn with_unknown_voter() -> (Net, Permission) {
     let mut net = with_role();
     let (leader, last) = (net.leader(), fill_role(&mut net, &KEYS[1..]));
     net.run(5_000);
     net.change(leader, Change::Add(newcomer(4, false))).unwrap();
     // After a restart, this is all that the leader knows of an etcd member.
     net.node(leader).note_status(NodeId(4), None);
-    for (given, len) in [(&permission(Type::Read, "a", ""), 12), (&last, 12)] {
-        propose(&mut net, leader, given);
-        net.run(500);
-        assert_eq!(listed(&mut net, leader).len(), len);
-    }
-    say_is_etcd(&mut net, leader, 4);
+    propose(&mut net, leader, &permission(Type::Read, "a", ""));
     net.run(500);
-    let found = listed(&mut net, leader);
-    assert_eq!((found.len(), &*found[6].range_end), (13, &b"~05"[..]), "{found:?}");
+    (net, last)
+}
+
+#[test]
+fn grant_whose_order_matters_waits_for_an_unknown_voter_only_during_a_migration() {
+    for (is_migrating, end) in [(true, "~05"), (false, "~04")] {
+        let (mut net, last) = with_unknown_voter();
+        let leader = net.leader();
+        if is_migrating {
+            net.node(leader).applier.forget_history_and_level();
+        }
+        let before = net.node(leader).raft().last_index();
+        propose(&mut net, leader, &last);
+        assert_eq!(net.node(leader).raft().last_index() == before, is_migrating);
+        say_is_etcd(&mut net, leader, 4);
+        net.run(500);
+        let found = listed(&mut net, leader);
+        assert_eq!((found.len(), &*found[6].range_end), (13, end.as_bytes()), "{found:?}");
+    }
+}
+
+#[test]
+fn grant_whose_order_matters_is_not_appended_if_the_majority_needs_an_unknown_voter() {
+    let (mut net, last) = with_unknown_voter();
+    let (leader, follower) = (net.leader(), net.follower());
+    net.isolate(follower);
+    net.until("silence", |net| !net.node(leader).is_heard(NodeId(follower)));
+    let before = net.node(leader).raft().last_index();
+    assert!(net.node(leader).raft().is_leader());
+    propose(&mut net, leader, &last);
+    assert_eq!(net.node(leader).raft().last_index(), before);
 }
 
 #[test]
