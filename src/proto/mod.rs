@@ -15,7 +15,9 @@ mod txn;
 
 pub use range::prefix_end;
 pub use txn::{Malformed, TXN_DEPTH_MAX, decode_txn};
-pub(crate) use txn::{TxnDecoder, TxnGarbage, decode_txn_up_to, has_padded_part};
+pub(crate) use txn::{
+    TxnDecoder, TxnGarbage, decode_txn_up_to, has_padded_filters, has_padded_part,
+};
 
 /// Messages of the KV, Watch, Lease, Cluster, Maintenance and Auth services, and the payload of log entries
 /// ([`InternalRaftRequest`](etcdserverpb::InternalRaftRequest)).

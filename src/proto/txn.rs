@@ -65,25 +65,28 @@ fn is_padded(mut message: &[u8]) -> bool {
 
 /// Whether a message [is padded](is_padded), or one of the messages in the fields with the numbers `nested`.
 #[inline]
-pub(crate) fn has_padded_part(mut message: &[u8], nested: &[u32]) -> bool {
-    if is_padded(message) {
-        return true;
-    }
-    while !nested.is_empty()
-        && let Ok((field, kind)) = decode_key(&mut message)
-    {
+pub(crate) fn has_padded_part(message: &[u8], nested: &[u32]) -> bool {
+    is_padded(message) || nested.iter().flat_map(|it| parts(message, *it)).any(is_padded)
+}
+
+/// Whether a `WatchRequest` that is not padded packs too many filters into one field.
+pub(crate) fn has_padded_filters(request: &[u8]) -> bool {
+    parts(request, 1).flat_map(|create| parts(create, 5)).any(|it| it.len() > FIELDS_MAX)
+}
+
+/// The contents of the length-delimited fields with a `number`, up to the first malformed field.
+fn parts(mut message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
+    let next_field = move || {
+        let (field, kind) = decode_key(&mut message).ok()?;
         let mut part = message;
-        if skip_field(kind, field, &mut message, DecodeContext::default()).is_err() {
-            return false;
+        skip_field(kind, field, &mut message, DecodeContext::default()).ok()?;
+        if (field, kind) != (number, WireType::LengthDelimited) {
+            return Some(None);
         }
-        if kind == WireType::LengthDelimited
-            && nested.contains(&field)
-            && decode_varint(&mut part).is_ok_and(|len| is_padded(&part[..len as usize]))
-        {
-            return true;
-        }
-    }
-    false
+        let len = decode_varint(&mut part).ok()?;
+        Some(part.get(..len as usize))
+    };
+    std::iter::from_fn(next_field).flatten()
 }
 
 pub(crate) struct TxnDecoder {

@@ -160,6 +160,7 @@ fn other_requests_that_repeat_their_fields_are_refused_at_every_depth() {
             ("etcdserverpb.Auth/UserAdd", field(3, &unknown)),
             ("etcdserverpb.Auth/RoleGrantPermission", field(2, &unknown)),
             ("etcdserverpb.Watch/Watch", field(1, &unknown)),
+            ("etcdserverpb.Watch/Watch", field(1, &field(5, &vec![0; count]))),
             ("etcdserverpb.Watch/Watch", field(3, &unknown)),
             ("v3electionpb.Election/Proclaim", field(1, &unknown)),
             ("v3electionpb.Election/Resign", field(1, &unknown)),

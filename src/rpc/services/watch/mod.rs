@@ -34,9 +34,10 @@ use crate::node::PageWait;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use crate::proto::has_padded_filters;
 use crate::rpc::access::{Credentials, watch_reason};
-use crate::rpc::encode::{Header, Message, decode_nested};
-use crate::rpc::error::RpcError;
+use crate::rpc::encode::{Header, Message, check_fields, decode};
+use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
 use crate::rpc::streaming::large_watch::LargeWatchResponse;
@@ -171,6 +172,11 @@ impl Control {
     }
 }
 
+fn decode_request(message: Bytes) -> Result<WatchRequest, RpcError> {
+    check_fields(&message, &[1, 2, 3])?;
+    if has_padded_filters(&message) { Err(error::TOO_MANY_FIELDS) } else { decode(message) }
+}
+
 /// Builds the `WatchResponse` that refuses a request to create a watcher.
 fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     Control {
@@ -248,8 +254,8 @@ impl Core {
         self.metrics.received(Method::Watch);
         self.node.applier.store.charge(message.len() as u64);
         let tag = self.note_request(connection, stream, Method::Watch, &message);
-        let result = decode_nested(message, &[1, 2, 3])
-            .map(|it| self.answer_watch(connection, stream, tag, it));
+        let result =
+            decode_request(message).map(|it| self.answer_watch(connection, stream, tag, it));
         self.metrics.observe_since(Timing::WatchControl, began);
         result
     }
