@@ -124,12 +124,6 @@ impl Applier {
         self.commit()
     }
 
-    /// Makes this state resemble one that comes from etcd.
-    #[cfg(test)]
-    pub(crate) fn forget_history_and_level(&mut self) {
-        (self.history, self.level) = (None, 1);
-    }
-
     pub(crate) fn history(&self) -> Option<Record> {
         self.history
     }

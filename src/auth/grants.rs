@@ -174,6 +174,23 @@ impl Auth {
         first.is_some_and(|it| it.range_end == given.range_end)
     }
 
+    /// Whether each [`Order`] leaves `role` with the same list after a grant of `given`, and its revocation if that is needed.
+    pub(crate) fn has_one_order_after(&self, role: &str, given: &Permission) -> bool {
+        let granted = self.permissions_in(role);
+        let only_changes_type =
+            self.is_first(role, given) && !self.may_list_twice(role, given, false);
+        let is_other =
+            |it: &&Permission| (&it.key, &it.range_end) != (&given.key, &given.range_end);
+        let mut stable = Vec::from_iter(granted.iter().filter(is_other).chain([given]));
+        if only_changes_type || !go_sort::UNSTABLE.contains(&stable.len()) {
+            return true;
+        }
+        let mut as_etcd = stable.clone();
+        go_sort::sort(&mut as_etcd, |it| it.key.clone());
+        stable.sort_by_key(|it| &it.key);
+        stable == as_etcd
+    }
+
     fn permissions_in(&self, role: &str) -> &[Permission] {
         self.roles.get(role).map_or(&[], |role| &role.key_permission)
     }

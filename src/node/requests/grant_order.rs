@@ -28,7 +28,7 @@ struct Growth {
 
 impl Node {
     /// Marks the `entry` that grants `given` to `role`, if etcd is a member. The entry is deferred if its sort order matters
-    /// and the majority may need etcd. `earlier` is the number of unapplied grants for the role, if known.
+    /// and a voter may run etcd. `earlier` is the number of unapplied grants for the role, if known.
     pub(super) fn with_order(
         &mut self,
         entry: Bytes,
@@ -40,8 +40,7 @@ impl Node {
             return Ok(envelope::with_etcd_order(entry));
         }
         let mut members = self.applier.cluster.members();
-        let unknown = members.find(|it| !it.is_learner && !self.has_run_ringd(it)).map(|it| it.id);
-        let unknown = unknown.filter(|_| self.may_need_etcd());
+        let unknown = members.find(|it| !it.is_learner && !self.is_ringd(it)).map(|it| it.id);
         let auth = &self.applier.auth;
         let depends_on_order = |earlier: usize| {
             let shares_key = earlier > 0 || auth.shares_key(role, given);
@@ -50,6 +49,11 @@ impl Node {
         let has_doubt = || unknown.is_some() || self.is_changing_members();
         if !(earlier.is_none_or(depends_on_order) && has_doubt()) {
             return Ok(entry);
+        }
+        // If both orders give the same list, every kind of member may get the entry.
+        let may_remove = || self.raft.unapplied().any(|it| envelope::removes_permissions(&it.data));
+        if earlier == Some(0) && auth.has_one_order_after(role, given) && !may_remove() {
+            return Ok(envelope::with_etcd_order(entry));
         }
         if let Some(id) =
             unknown.filter(|_| earlier == Some(0) && self.requests.grants.warns_ms <= self.now_ms)
@@ -64,24 +68,16 @@ impl Node {
         Err(Refusal::Later)
     }
 
-    /// Whether a voter of an unknown kind may be needed for a grant. During a migration from etcd, it probably runs etcd,
-    /// so even a majority that may fail at any moment is not enough.
-    fn may_need_etcd(&self) -> bool {
-        let (applier, voters) = (&self.applier, || self.applier.cluster.voters());
-        // A cluster from etcd gets a history ID and a higher level only once all members run ringd.
-        let may_be_migrating = applier.history().is_none() && applier.level <= 1;
-        let heard = voters().filter(|it| self.is_heard(NodeId(it.id))).count();
-        may_be_migrating || heard <= voters().count() / 2
-    }
-
     /// Only `export` turns a ringd member into an etcd member, and that is for all members together.
-    fn has_run_ringd(&self, member: &Member) -> bool {
+    fn is_ringd(&self, member: &Member) -> bool {
         let id = NodeId(member.id);
         // The first message of an etcd member says that it is one. `earlier_members` has those too.
         self.is_heard(id)
             || self.has_announced_level(id)
             || self.status_of(id).is_some()
             || self.applier.starts().of(member.id).is_some()
+            // A leader would ignore such a member if it ran etcd.
+            || (self.applier.history().is_some() && self.is_unpublished_founder(id))
     }
 
     /// The index of each unapplied grant after which etcd could have the permissions in another order than ringd.

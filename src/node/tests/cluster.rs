@@ -42,6 +42,10 @@ pub(super) fn newcomer(id: u64, is_learner: bool) -> Member {
 impl Net {
     /// A cluster of the members 1 to `count`, which have all just been started.
     pub fn of(count: u64) -> Net {
+        Net::founded(count, member)
+    }
+
+    pub fn founded(count: u64, member: impl Fn(u64) -> Member) -> Net {
         let cluster = Cluster::restore(1, (1..=count).map(member));
         let members = (1..=count).map(|id| Fixture::stopped(id, cluster.clone(), false)).collect();
         let mut net = Net {

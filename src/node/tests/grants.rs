@@ -1,9 +1,9 @@
 //! A grant replaces the permission on its range, whichever member proposes it and whatever the log still holds.
 
-use super::cluster::{Net, newcomer};
+use super::cluster::{Net, member, newcomer};
 use super::*;
 use crate::auth::Kind;
-use crate::membership::Change;
+use crate::membership::{Change, Member};
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
@@ -226,47 +226,75 @@ fn snapshot_waits_briefly_for_the_second_entry_of_a_grant() {
     }
 }
 
-/// The role has twelve permissions, and the kind of a fourth voter is unknown. Returns a grant whose order matters.
-fn with_unknown_voter() -> (Net, Permission) {
+#[test]
+fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
     let mut net = with_role();
     let (leader, last) = (net.leader(), fill_role(&mut net, &KEYS[1..]));
     net.run(5_000);
     net.change(leader, Change::Add(newcomer(4, false))).unwrap();
     // After a restart, this is all that the leader knows of an etcd member.
     net.node(leader).note_status(NodeId(4), None);
-    propose(&mut net, leader, &permission(Type::Read, "a", ""));
+    for (given, len) in [(&permission(Type::Read, "a", ""), 12), (&last, 12)] {
+        propose(&mut net, leader, given);
+        net.run(500);
+        assert_eq!(listed(&mut net, leader).len(), len);
+    }
+    say_is_etcd(&mut net, leader, 4);
     net.run(500);
-    (net, last)
+    let found = listed(&mut net, leader);
+    assert_eq!((found.len(), &*found[6].range_end), (13, &b"~05"[..]), "{found:?}");
 }
 
 #[test]
-fn grant_whose_order_matters_waits_for_an_unknown_voter_only_during_a_migration() {
-    for (is_migrating, end) in [(true, "~05"), (false, "~04")] {
-        let (mut net, last) = with_unknown_voter();
+fn grant_passes_an_unknown_voter_if_both_orders_give_the_same_list() {
+    let many =
+        String::from_iter(KEYS.chars().chain('A'..='Z').chain('0'..='9').chain("hi".chars()));
+    // The cases are the last key, a new type for a key that begins one range, and a role that is sorted stably.
+    for (keys, key, end, len) in
+        [(KEYS, "zz", "", 13), (KEYS, "a", "~00", 12), (&many, "g", "", 51)]
+    {
+        let mut net = with_role();
         let leader = net.leader();
-        if is_migrating {
-            net.node(leader).applier.forget_history_and_level();
-        }
-        let before = net.node(leader).raft().last_index();
-        propose(&mut net, leader, &last);
-        assert_eq!(net.node(leader).raft().last_index() == before, is_migrating);
-        say_is_etcd(&mut net, leader, 4);
-        net.run(500);
+        fill_role(&mut net, keys);
+        net.run(5_000);
+        net.change(leader, Change::Add(newcomer(4, false))).unwrap();
+        net.node(leader).note_status(NodeId(4), None);
+        let given = permission(Type::Write, key, end);
+        propose(&mut net, leader, &given);
+        assert_eq!(net.node(leader).grants_that_differ_in_etcd().count(), 0);
         let found = listed(&mut net, leader);
-        assert_eq!((found.len(), &*found[6].range_end), (13, end.as_bytes()), "{found:?}");
+        assert!(found.len() == len && found.contains(&given), "{key}");
     }
 }
 
 #[test]
-fn grant_whose_order_matters_is_not_appended_if_the_majority_needs_an_unknown_voter() {
-    let (mut net, last) = with_unknown_voter();
-    let (leader, follower) = (net.leader(), net.follower());
-    net.isolate(follower);
-    net.until("silence", |net| !net.node(leader).is_heard(NodeId(follower)));
+fn grant_whose_order_matters_waits_behind_an_unapplied_revocation() {
+    let mut net = with_role();
+    let leader = net.leader();
+    fill_role(&mut net, &format!("{KEYS}h"));
+    net.run(5_000);
+    net.change(leader, Change::Add(newcomer(4, false))).unwrap();
+    net.node(leader).note_status(NodeId(4), None);
+    let (role, key, range_end) = ("r".to_owned(), "h".into(), "~12".into());
+    let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end }.encode_to_vec();
+    net.node(leader).propose_for(None, Kind::RoleRevokePermission as u32, &revoke).unwrap();
     let before = net.node(leader).raft().last_index();
-    assert!(net.node(leader).raft().is_leader());
-    propose(&mut net, leader, &last);
+    propose(&mut net, leader, &permission(Type::Read, "zz", ""));
     assert_eq!(net.node(leader).raft().last_index(), before);
+    net.run(500);
+    assert_eq!(listed(&mut net, leader).len(), 13);
+}
+
+#[test]
+fn grant_whose_order_matters_passes_a_founder_that_has_never_started() {
+    let mut net = Net::founded(3, |id| Member { name: format!("m{id}"), ..member(id) });
+    net.stop(3);
+    let leader = net.leader();
+    ask(&mut net, leader, Kind::RoleAdd, &pb::AuthRoleAddRequest { name: "r".to_owned() });
+    let last = fill_role(&mut net, KEYS);
+    net.node(leader).note_status(NodeId(3), None);
+    propose(&mut net, leader, &last);
+    assert_eq!(listed(&mut net, leader).len(), 13);
 }
 
 #[test]
