@@ -25,10 +25,13 @@ pub enum Kind<'a> {
     End,
 }
 
+/// An error is kept until its request ends, and no limit counts it.
+const QUOTED_BYTES_MAX: usize = 1 << 10;
+
 impl Token<'_> {
-    /// The token's source text, for error messages.
+    /// The beginning of the token's source text, for error messages.
     pub fn raw(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.raw)
+        String::from_utf8_lossy(&self.raw[..self.raw.len().min(QUOTED_BYTES_MAX)])
     }
 }
 

@@ -12,19 +12,28 @@ pub struct RpcError {
     pub message: Cow<'static, str>,
 }
 
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
 impl RpcError {
     pub const fn new(code: Code, message: &'static str) -> RpcError {
         RpcError { code, message: Cow::Borrowed(message) }
     }
 
-    pub fn with(code: Code, message: String) -> RpcError {
+    /// Shortens a long message, which may quote a request.
+    pub fn with(code: Code, mut message: String) -> RpcError {
+        if message.len() > MESSAGE_BYTES_MAX {
+            message = message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned();
+        }
         RpcError { code, message: Cow::Owned(message) }
     }
 }
 
 impl From<Status> for RpcError {
     fn from(status: Status) -> RpcError {
-        RpcError { code: status.code, message: status.message }
+        match status.message {
+            Cow::Owned(message) => RpcError::with(status.code, message),
+            message => RpcError { code: status.code, message },
+        }
     }
 }
 

@@ -330,7 +330,8 @@ impl GatewayCall {
     /// Refuses the request: frees its buffers, and stores the error to send once the HTTP request has ended.
     fn refuse(&mut self, error: RpcError) {
         self.requests = Requests::new(self.method);
-        self.request.fields = Vec::new();
+        let Request { fields, query, path, host, .. } = &mut self.request;
+        (*fields, *query, *path, *host) = Default::default();
         self.header_bytes = 0;
         self.message = None;
         self.refused = Some(error);

@@ -6,6 +6,7 @@ use super::fixture::{Fixture, Peer, frame};
 use crate::grpc;
 use crate::h2::encode_block;
 use crate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request};
+use crate::rpc::error::RpcError;
 use crate::rpc::{ConnId, ListenerKind};
 
 fn post(
@@ -52,6 +53,21 @@ fn gateway_calls_work_over_http2_with_split_bodies() {
     assert_eq!(text(&peer, 5), r#"{"code":3,"message":"unexpected EOF"}"#);
     post(&mut fixture, &mut peer, 7, "/v3/nowhere", &["{}"], true);
     assert_eq!(text(&peer, 7), r#"{"code":5,"message":"Not Found"}"#);
+}
+
+#[test]
+fn errors_quote_only_the_beginning_of_long_input() {
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    let long = "é".repeat(7_000);
+    for (stream, field) in [(1, "limit"), (3, "keys_only")] {
+        let body = format!(r#"{{"{field}":"{long}"}}"#);
+        post(&mut fixture, &mut peer, stream, "/v3/kv/range", &[&body], true);
+        let error = text(&peer, stream);
+        assert!(error.starts_with(r#"{"code":3,"#) && error.len() < 1_200, "{}", error.len());
+    }
+    let error = RpcError::from(grpc::Status::unknown_encoding(long.as_bytes()));
+    assert!((4_000..=4_096).contains(&error.message.len()));
 }
 
 #[test]
