@@ -2,8 +2,11 @@
 //!
 //! Its job stays in its flow, and gets the result. The decoded form takes up to 90 MB, so there is only one at a time.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 
+use super::Scheduler;
 use super::job::{self, Class, Work};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::{TxnDecoder, TxnGarbage};
@@ -17,13 +20,19 @@ use crate::rpc::{Core, limits};
 const STEP_PARTS: usize = (limits::TURN_COST / limits::TXN_PART_COST) as usize;
 /// The shortest valid part is an empty nested transaction. Only unknown or merged fields can be shorter.
 const VALID_PART_BYTES_MIN: usize = 4;
-/// A transaction with fewer parts waits less for the large responses of others, because its own takes less memory.
-const FULL_INTERVAL_PARTS: f64 = 20_000.0;
+/// Transactions are paced in classes by their parts: from 16,384, from half of that, and so on. A smaller class waits less,
+/// because its responses take less memory. No class delays another.
+const LARGEST_CLASS_PARTS: u32 = 1 << 14;
+const CLASSES: usize = 4;
 
 #[derive(Default)]
 pub(super) struct LongTxns {
     current: Option<Box<(Caller, Stage)>>,
     garbage: TxnGarbage,
+    /// The time at which the last transaction of each class has started.
+    started_ms: [u64; CLASSES],
+    /// The last time at which one had to wait for the memory of large responses.
+    paced_ms: Cell<Option<u64>>,
 }
 
 enum Stage {
@@ -46,13 +55,42 @@ impl LongTxns {
         self.current = Some(Box::new((caller, stage)));
         (parts_max as u64 * limits::TXN_PART_COST).min(super::flows::APPLIED_COST_MAX)
     }
+
+    pub fn note_start(&mut self, parts: u32, now_ms: u64) {
+        self.started_ms[class_of(parts)] = now_ms;
+    }
+
+    /// Whether a transaction with `parts` must wait, while large responses take too many `bytes`.
+    pub fn is_paced(&self, parts: u32, bytes: usize, now_ms: u64) -> bool {
+        let class = class_of(parts);
+        let excess =
+            (bytes as f64 / (2 * limits::LARGE_RESPONSES_BYTES_MAX) as f64).clamp(1.0, 2.0);
+        let interval_ms =
+            (limits::LONG_TXN_INTERVAL_MS as f64 * excess.powi(2)) as u64 >> (2 * class);
+        let is_paced = now_ms < self.started_ms[class] + interval_ms;
+        if is_paced {
+            self.paced_ms.set(Some(now_ms));
+        }
+        is_paced
+    }
 }
 
-/// The delay before the next long transaction, which has `parts`. It applies while large responses take too many `bytes`.
-pub(super) fn interval_ms(parts: u32, bytes: usize) -> u64 {
-    let excess = (bytes as f64 / (2 * limits::LARGE_RESPONSES_BYTES_MAX) as f64).clamp(1.0, 6.0);
-    let size = (f64::from(parts) / FULL_INTERVAL_PARTS).min(1.0);
-    (limits::LONG_TXN_INTERVAL_MS as f64 * (excess * size).powi(2)) as u64
+/// The largest class is 0.
+fn class_of(parts: u32) -> usize {
+    (LARGEST_CLASS_PARTS.ilog2().saturating_sub(parts.max(1).ilog2()) as usize).min(CLASSES - 1)
+}
+
+impl Scheduler {
+    /// How long the client of a response that takes `bytes` of memory may read nothing.
+    pub fn stall_timeout_ms(&self, bytes: usize, now_ms: u64) -> u64 {
+        let is_recent = |paced_ms: u64| now_ms < paced_ms + limits::LONG_TXN_INTERVAL_MS;
+        match bytes >= limits::CONTENDED_RESPONSE_BYTES
+            && self.long_txns.paced_ms.get().is_some_and(is_recent)
+        {
+            true => limits::CONTENDED_STALL_MS,
+            false => limits::STALL_TIMEOUT_MS,
+        }
+    }
 }
 
 impl Core {

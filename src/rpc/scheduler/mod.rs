@@ -85,8 +85,6 @@ pub(crate) struct Scheduler {
     large_flows: usize,
     /// The size of the large write that was next when the log had no room for it. Smaller ones must not starve it.
     large_bytes: Option<usize>,
-    /// The time at which the last transaction of many operations has started.
-    last_long_txn_ms: u64,
     long_txns: long_txn::LongTxns,
     pub budget: TurnBudget,
     /// The cost of the calls that have run since the last turn.
@@ -295,12 +293,11 @@ impl Core {
                     return Some(Resource::Cpu);
                 }
                 // One response of such a transaction can take tens of megabytes, too much for each connection to have one.
-                let (responses, last_ms) =
-                    (&connection.large_responses, self.scheduler.last_long_txn_ms);
+                let responses = &connection.large_responses;
                 if let Some(Job { work: Work::Call(_, Some(txn)), .. }) = first
                     && txn.is_long_txn()
                     && responses.fair_share_of(2).is_some()
-                    && self.now_ms < last_ms + long_txn::interval_ms(txn.parts, responses.total())
+                    && self.scheduler.long_txns.is_paced(txn.parts, responses.total(), self.now_ms)
                 {
                     return Some(Resource::Output);
                 }
@@ -338,7 +335,7 @@ impl Core {
             && let Ok(ValidRequest::LongTxn { cost }) = decoded.request
         {
             decoded.request = Ok(ValidRequest::Write(envelope::Kind::Txn));
-            self.scheduler.last_long_txn_ms = self.now_ms;
+            self.scheduler.long_txns.note_start(decoded.parts, self.now_ms);
             caller.cost =
                 caller.cost.max(cost.expect("a long transaction starts once it is validated"));
         }

@@ -208,40 +208,79 @@ fn range_streams_with_long_keys_are_refused_before_they_fill_the_memory() {
     assert_eq!(streams.iter().filter(is_refused).count(), 4);
 }
 
-#[test]
-fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_memory() {
-    let mut flood = Flood::new(7);
+/// The first `holders` connections each send a transaction whose response takes tens of megabytes.
+fn with_holders(holders: usize, others: usize) -> Flood {
+    let mut flood = Flood::new(holders + others);
     flood.time(0, PUT, &put("a", vec![1; 1_000]));
     flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 1 << 30, used_bytes: 0 });
-    (0..7).for_each(|n| flood.call(n, TXN, &nested_reads()));
-    let Flood { fixture, .. } = &mut flood;
-    let mut started_after = |turns: usize| {
-        for _ in 0..turns {
-            fixture.now_ms += 10;
-            fixture.turn();
-            fixture.finish_log_write();
+    (0..holders).for_each(|n| flood.call(n, TXN, &nested_reads()));
+    flood
+}
+
+/// Lets `ms` pass, in which each of the `trickling` calls reads one byte in a turn. Returns the number of large responses.
+fn pass(flood: &mut Flood, trickling: &[(usize, u32)], ms: u64) -> usize {
+    let Flood { fixture, peers, .. } = flood;
+    for _ in 0..ms / 10 {
+        fixture.now_ms += 9;
+        fixture.turn();
+        fixture.finish_log_write();
+        for (at, stream) in trickling {
+            peers[*at].send(fixture, &frame(8, 0, *stream, &1_u32.to_be_bytes()));
+            fixture.server.take_output(peers[*at].id, usize::MAX, &mut Vec::new());
         }
-        fixture.server.core.scheduler.streams.large_ranges()
-    };
-    assert!((1..=2).contains(&started_after(45)));
-    assert_eq!(started_after(400), 3, "the interval grows with the memory");
-    assert_eq!(started_after(8_000), 4, "the connections of the others are closed");
-    assert!(!fixture.server.core.scheduler.has_large_writes(), "unread responses must stop none");
-    let nest = |inner: TxnRequest| txn(vec![op(Request::RequestTxn(inner)); 56]);
-    let short = nest(nest(TxnRequest::default()));
-    assert!(56 * 56 > 3 * fixture.server.core.options.max_txn_ops, "it must count as long");
-    let mut other = fixture.connect();
-    other.send(fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
-    for _ in 0..3 {
-        let stream = other.call(fixture, TXN, &short);
-        for _ in 0..100 {
-            fixture.now_ms += 10;
-            fixture.turn();
-            fixture.finish_log_write();
-        }
-        other.take(fixture);
-        assert_eq!(other.status(stream).0, Some("0"), "a shorter one must wait far less");
     }
+    fixture.server.core.scheduler.streams.large_ranges()
+}
+
+/// A transaction with `width` times `width` empty ones.
+fn nested_nothing(width: usize) -> TxnRequest {
+    let nest = |inner: TxnRequest| txn(vec![op(Request::RequestTxn(inner)); width]);
+    nest(nest(TxnRequest::default()))
+}
+
+#[test]
+fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_memory() {
+    let mut flood = with_holders(7, 0);
+    let slow = flood.open.clone();
+    assert!((1..=2).contains(&pass(&mut flood, &slow, 450)));
+    assert_eq!(pass(&mut flood, &slow, 3_300), 3, "the interval grows with the memory");
+    assert_eq!(pass(&mut flood, &slow, 12_000), 4, "the connections of the others are closed");
+    assert!(!flood.fixture.server.core.scheduler.has_large_writes(), "slow readers must stop none");
+}
+
+#[test]
+fn long_transactions_of_different_sizes_do_not_delay_each_other() {
+    let mut flood = with_holders(3, 2);
+    let slow = flood.open.clone();
+    assert_eq!(pass(&mut flood, &slow, 5_000), 3);
+    assert!(56 * 56 > 3 * flood.fixture.server.core.options.max_txn_ops, "it must count as long");
+    let Flood { fixture, peers, .. } = &mut flood;
+    peers[3..].iter_mut().for_each(|it| it.send(fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0])));
+    let shorter =
+        Vec::from_iter((0..100).map(|_| peers[3].call(fixture, TXN, &nested_nothing(56))));
+    let longer = [(); 2].map(|()| peers[4].call(fixture, TXN, &nested_nothing(110)));
+    pass(&mut flood, &slow, 1_500);
+    let Flood { fixture, peers, .. } = &mut flood;
+    peers[3..].iter_mut().for_each(|it| it.take(fixture));
+    let count = |at: usize, all: &[u32]| {
+        all.iter().filter(|it| peers[at].status(**it).0 == Some("0")).count()
+    };
+    assert_eq!(count(4, &longer), 2);
+    assert!((10..100).contains(&count(3, &shorter)), "{}", count(3, &shorter));
+}
+
+#[test]
+fn unread_response_of_a_long_transaction_ends_early_only_if_another_one_waits() {
+    let mut flood = with_holders(2, 1);
+    assert_eq!(pass(&mut flood, &[], 10_000), 2);
+    (0..2).for_each(|_| flood.call(2, TXN, &nested_nothing(130)));
+    pass(&mut flood, &[], 1_000);
+    let Flood { fixture, peers, .. } = &mut flood;
+    assert_eq!(
+        [0, 1].map(|at| fixture.server.connections.get(peers[at].id).unwrap().large_ranges),
+        [0; 2]
+    );
+    assert!(!flood.fixture.server.core.scheduler.has_large_writes());
 }
 
 #[test]
