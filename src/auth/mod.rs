@@ -27,6 +27,7 @@ pub(crate) mod losses;
 pub mod password;
 mod permissions;
 mod request;
+mod size;
 mod tokens;
 
 use std::collections::BTreeMap;

@@ -60,6 +60,12 @@ impl Permissions {
         &self.read
     }
 
+    /// One holder's part of the memory.
+    pub(super) fn shared_bytes(&self) -> usize {
+        let part = |Intervals(it): &Intervals| size_of_val(&**it) / Arc::strong_count(it);
+        part(&self.read) + part(&self.write)
+    }
+
     /// The sorted ranges that the user may read.
     pub(super) fn readable(&self) -> &[Interval] {
         &self.read.0

@@ -311,6 +311,9 @@ pub const HTTP1_CHUNK_LINE_MAX_BYTES: usize = 4 << 10;
 /// is for field names, white space and escapes.
 pub const JSON_BYTES_PER_BYTE: usize = 2;
 
+/// Clients can raise no further alarm beyond this many. They may name any member ID, and each write searches the list.
+pub const ALARMS_MAX: usize = 1_000;
+
 /// The cost of decompressing a byte of a request.
 pub const INFLATED_BYTE_COST: u64 = 2;
 /// The cost of building a page such as `/metrics`, and that of a reflection response.

@@ -123,9 +123,7 @@ impl Core {
         message: Bytes,
         decoded: Option<DecodedRequest>,
     ) {
-        if caller.method == Method::LeaseGrant
-            && connections.get(caller.connection).is_some_and(|it| !self.admits_lease(it))
-        {
+        if !self.admits_state(connections, caller, message.len()) {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         let credentials = &self.credentials(connections, caller);

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
+use crate::apply::ENCODED_BYTE_COST;
 use crate::apply::Reply;
 use crate::auth::jwt::Verified;
 use crate::auth::password::{Done, Op, PASSWORD_BYTES_MAX, Secret};
@@ -130,6 +131,8 @@ pub(crate) struct Service {
     pub parked: BTreeMap<StreamKey, Parked>,
     /// Their input, and that of the calls that have left since the last event-loop iteration.
     pub parked_bytes: usize,
+    /// An auth revision, and the memory of the users and roles at it.
+    pub memory: (u64, usize),
 }
 
 impl Server {
@@ -211,7 +214,7 @@ impl Core {
     pub(crate) fn auth_request(
         &mut self,
         credentials: &Credentials,
-        caller: Caller,
+        mut caller: Caller,
         kind: Kind,
         message: Bytes,
     ) -> UnaryResult {
@@ -231,6 +234,13 @@ impl Core {
             // Only an administrator may learn something about the roles.
             attempt!(self.admit_request(credentials, &request));
             return error::REQUEST_TOO_LARGE.into();
+        }
+        // The first calls of a connection have no earlier ones to estimate their cost from.
+        if matches!(kind, Kind::RoleGet | Kind::RoleGrantPermission | Kind::RoleRevokePermission)
+            && self.admit_request(credentials, &request).is_ok()
+        {
+            let cost = self.node.applier.auth.encoded_bytes(&request) as u64 * ENCODED_BYTE_COST;
+            caller.cost = caller.cost.max(cost.try_into().unwrap_or(u32::MAX));
         }
         self.propose_auth(credentials, caller, kind, &message)
     }

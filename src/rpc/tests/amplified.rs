@@ -136,6 +136,19 @@ fn calls_on_a_large_role_do_not_hold_up_the_log() {
 }
 
 #[test]
+fn first_reads_of_a_large_role_count_with_its_size() {
+    let mut flood = Flood::new(41);
+    flood.time(0, "/etcdserverpb.Auth/RoleAdd", &AuthRoleAddRequest { name: "r".into() });
+    let perm = Some(Permission { key: vec![1; 500_000].into(), ..Default::default() });
+    let grant = AuthRoleGrantPermissionRequest { name: "r".into(), perm };
+    flood.time(0, "/etcdserverpb.Auth/RoleGrantPermission", &grant);
+    let get = AuthRoleGetRequest { role: "r".into() };
+    (1..41).for_each(|at| flood.call(at, "/etcdserverpb.Auth/RoleGet", &get));
+    let proposed = flood.fixture.server.core.proposals.len();
+    assert!((1..=5).contains(&proposed), "{proposed}");
+}
+
+#[test]
 fn observers_are_refused_before_long_keys_fill_the_memory() {
     let observe = LeaderRequest { name: "key".into() };
     let start = |key: &str| {

@@ -6,7 +6,9 @@ use super::fixture::frame;
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use super::greedy_streams::{WATCH, create};
 use crate::node::MemoryBudget;
-use crate::proto::etcdserverpb::{LeaseGrantRequest, RangeRequest};
+use crate::proto::authpb::Permission;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::{self as pb, LeaseGrantRequest, RangeRequest};
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::{ListenerKind, limits};
 
@@ -145,6 +147,57 @@ fn leases_of_a_greedy_connection_are_refused_first() {
     assert_eq!(error(&mut flood, 1), "");
     set_heap(&mut flood, 85);
     assert_eq!(error(&mut flood, 1), TOO_MANY);
+}
+
+/// Makes a call, and returns its error.
+fn error_of(flood: &mut Flood, path: &str, request: &impl prost::Message) -> String {
+    let Flood { fixture, peers, .. } = flood;
+    let stream = peers[0].call(fixture, &format!("/etcdserverpb.{path}"), request);
+    (0..2).for_each(|_| fixture.settle());
+    peers[0].take(fixture);
+    peers[0].status(stream).1.to_owned()
+}
+
+#[test]
+fn users_and_roles_stop_growing_while_they_take_much_of_a_full_heap() {
+    let mut flood = with_heap(60);
+    let (name, key) = ("r".to_owned(), |n: usize| format!("{n:50000}").into());
+    assert_eq!(
+        error_of(&mut flood, "Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() }),
+        ""
+    );
+    let grant = |flood: &mut Flood, n: usize| {
+        let perm = Some(Permission { key: key(n), ..Default::default() });
+        let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
+        error_of(flood, "Auth/RoleGrantPermission", &request)
+    };
+    assert_eq!((0..40).position(|n| grant(&mut flood, n) == TOO_MANY), Some(20));
+    let user = pb::AuthUserAddRequest { name: "u".to_owned(), ..Default::default() };
+    assert_eq!(error_of(&mut flood, "Auth/UserAdd", &user), TOO_MANY);
+    let revoke = pb::AuthRoleRevokePermissionRequest {
+        role: name.clone(),
+        key: key(0),
+        ..Default::default()
+    };
+    assert_eq!(error_of(&mut flood, "Auth/RoleRevokePermission", &revoke), "");
+    assert_eq!([20, 21].map(|n| grant(&mut flood, n)), ["", TOO_MANY]);
+    set_heap(&mut flood, 40);
+    assert_eq!(grant(&mut flood, 21), "");
+}
+
+#[test]
+fn clients_can_raise_only_a_limited_number_of_alarms() {
+    let mut flood = Flood::new(1);
+    let mut ask = |action: AlarmAction, member_id: u64| {
+        let request = pb::AlarmRequest {
+            action: action as i32,
+            member_id,
+            alarm: pb::AlarmType::Nospace as i32,
+        };
+        error_of(&mut flood, "Maintenance/Alarm", &request)
+    };
+    let refused = (100..1_200).position(|id| ask(AlarmAction::Activate, id) == TOO_MANY);
+    assert_eq!((refused, &*ask(AlarmAction::Deactivate, 100)), (Some(limits::ALARMS_MAX), ""));
 }
 
 #[test]

@@ -280,6 +280,9 @@ impl Core {
             if is_raised && is_unknown && self.node.etcd_members() > 0 {
                 return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
             }
+            if is_raised && self.node.applier.alarms.all().len() >= limits::ALARMS_MAX {
+                return error::TOO_MANY_REQUESTS.into();
+            }
             return self.propose(credentials, caller, Kind::Alarm, &message, AfterApply::Reply);
         }
         self.read_later(Read::Alarms(caller, request.alarm))

@@ -1,10 +1,11 @@
-//! Refuses new connections, streams, watchers and leases before they exhaust the memory.
+//! Refuses new connections, streams, watchers, leases, users and roles before they exhaust the memory.
 //!
 //! Waiting would not help, because only their clients can free them. The clients with many are refused first.
 
 use crate::node::MemoryBudget;
 use crate::rpc::limits::CALL_BYTES;
-use crate::rpc::transport::connection::{ConnId, Connection, Connections};
+use crate::rpc::method::Method;
+use crate::rpc::transport::connection::{Caller, ConnId, Connection, Connections};
 use crate::rpc::{Core, ListenerKind, limits};
 
 /// The estimated memory of each kind. Keys are counted in addition.
@@ -18,6 +19,8 @@ const MODEST_GRANTS_PER_SECOND: u32 = 10;
 const MODEST_CONNECTIONS_PER_HOST: usize = 64;
 /// More than one TLS record holds. While memory is short, reading stops before a connection has more.
 const UNCOUNTED_UNARY_CALLS: usize = 1_024;
+/// A request up to this size hardly makes its user larger.
+const PASSWORD_CHANGE_BYTES: usize = 512;
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
 impl Connection {
@@ -58,6 +61,39 @@ impl Core {
         !connection.has_too_many_unread_calls()
             && (connection.lasting_calls() < limits::FEW_CALLS
                 || self.admits_lasting(connection, CALL_BYTES))
+    }
+
+    /// Whether a unary call may add to the state that each member keeps in memory. `bytes` is the size of its request.
+    #[inline]
+    pub(crate) fn admits_state(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        bytes: usize,
+    ) -> bool {
+        match caller.method {
+            Method::LeaseGrant => {
+                connections.get(caller.connection).is_none_or(|it| self.admits_lease(it))
+            }
+            Method::UserAdd
+            | Method::UserGrantRole
+            | Method::RoleAdd
+            | Method::RoleGrantPermission => self.admits_auth(),
+            // A client may supply a hash of any length.
+            Method::UserChangePassword if bytes > PASSWORD_CHANGE_BYTES => self.admits_auth(),
+            _ => true,
+        }
+    }
+
+    fn admits_auth(&mut self) -> bool {
+        if self.budget().admits(usize::MAX, false) {
+            return true;
+        }
+        let auth = &self.node.applier.auth;
+        if self.auth.memory.0 != auth.revision() {
+            self.auth.memory = (auth.revision(), auth.memory_bytes());
+        }
+        self.admits("users and roles", self.auth.memory.1, false)
     }
 
     pub(crate) fn admits_lease(&mut self, connection: &mut Connection) -> bool {
