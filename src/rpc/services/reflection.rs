@@ -107,6 +107,9 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return Ok(SliceStatus::Finished);
         };
+        if connection.awaits_worker() {
+            return Ok(SliceStatus::Waits);
+        }
         if let Some(message) = connection.next_message(stream)? {
             self.scheduler.charge(limits::REFLECTION_COST + message.len() as u64);
             self.message(connections, key.connection, stream, message, None);

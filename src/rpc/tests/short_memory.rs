@@ -9,6 +9,8 @@ use crate::node::MemoryBudget;
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, LeaseGrantRequest, RangeRequest};
+use crate::proto::reflection::ServerReflectionRequest;
+use crate::proto::reflection::server_reflection_request::MessageRequest;
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::{ListenerKind, limits};
 
@@ -259,10 +261,14 @@ fn responses_do_not_pile_up_at_a_stalled_worker_although_connections_are_closed(
     assert!(all < 64 << 20 && open < 201, "{all} bytes, {open} connections");
     let Flood { fixture, peers, .. } = &mut flood;
     fixture.worker = worker;
-    let stream = peers[0].call(fixture, PUT, &put("a", vec![]));
+    let message_request = Some(MessageRequest::ListServices(String::new()));
+    let list = ServerReflectionRequest { message_request, ..Default::default() };
+    let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+    let streams =
+        [peers[0].call(fixture, path, &list), peers[0].call(fixture, PUT, &put("a", vec![]))];
     (0..5).for_each(|_| fixture.settle());
     peers[0].take(fixture);
-    assert_eq!(peers[0].status(stream).0, Some("0"));
+    assert_eq!(streams.map(|it| peers[0].status(it).0), [Some("0"); 2]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ impl Connection {
     fn output(&mut self) -> (usize, Limits) {
         let queued = self.count_output();
         // Otherwise the output of other connections would replace that which a stalled worker has not freed.
-        if self.remote.as_ref().is_some_and(|it| it.awaits_aborts()) {
+        if self.awaits_worker() {
             return (queued, Limits { soft: limits::STREAM_OUTPUT_MIN_BYTES, scan: 0, hard: 0 });
         }
         let share = self.output.fair_share().unwrap_or(usize::MAX);
@@ -37,6 +37,12 @@ impl Connection {
         let hard = hard.clamp(2 * limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
         let soft = if self.is_crowded() { limits::STREAM_OUTPUT_MIN_BYTES } else { soft };
         (queued, Limits { soft, scan, hard })
+    }
+
+    /// Whether the connection's I/O worker must first free the output of closed connections.
+    #[inline]
+    pub(crate) fn awaits_worker(&self) -> bool {
+        self.remote.as_ref().is_some_and(|it| it.awaits_aborts())
     }
 
     #[inline]
