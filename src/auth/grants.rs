@@ -191,6 +191,13 @@ impl Auth {
         stable == as_etcd
     }
 
+    /// Whether a grant leaves `role` too long for the [`Order`] to matter, after that many `revocations` and one of its own.
+    pub(crate) fn is_sorted_stably_after(&self, role: &str, revocations: usize) -> bool {
+        let start_keys =
+            self.permissions_in(role).chunk_by(|one, other| one.key == other.key).count();
+        start_keys > go_sort::UNSTABLE.end() + revocations
+    }
+
     fn permissions_in(&self, role: &str) -> &[Permission] {
         self.roles.get(role).map_or(&[], |role| &role.key_permission)
     }

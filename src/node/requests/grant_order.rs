@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::grants::valid_grant;
+use super::grants::{auth_request, valid_grant};
 use crate::apply::envelope;
-use crate::auth::Shape;
+use crate::auth::{Request, Shape};
 use crate::membership::Member;
 use crate::node::{Node, Refusal};
 use crate::proto::authpb::Permission;
@@ -50,14 +50,11 @@ impl Node {
         if !(earlier.is_none_or(depends_on_order) && has_doubt()) {
             return Ok(entry);
         }
-        // If both orders give the same list, every kind of member may get the entry.
-        let may_remove = || self.raft.unapplied().any(|it| envelope::removes_permissions(&it.data));
-        if earlier == Some(0) && auth.has_one_order_after(role, given) && !may_remove() {
+        // Every kind of member may get such an entry.
+        if self.has_one_order(role, given) {
             return Ok(envelope::with_etcd_order(entry));
         }
-        if let Some(id) =
-            unknown.filter(|_| earlier == Some(0) && self.requests.grants.warns_ms <= self.now_ms)
-        {
+        if let Some(id) = unknown.filter(|_| self.requests.grants.warns_ms <= self.now_ms) {
             self.requests.grants.warns_ms = self.now_ms + WARNING_INTERVAL_MS;
             tracing::warn!(
                 member = %format_args!("{id:x}"),
@@ -66,6 +63,34 @@ impl Node {
             );
         }
         Err(Refusal::Later)
+    }
+
+    /// Whether both orders give the same list after a grant of `given`, whichever of the unapplied entries succeed.
+    fn has_one_order(&self, role: &str, given: &Permission) -> bool {
+        let auth = &self.applier.auth;
+        let mut ends = BTreeMap::from([(given.key.clone(), given.range_end.clone())]);
+        let (mut grants, mut revocations, mut shares_key) = (0, 0, auth.shares_key(role, given));
+        let changes = self.raft.unapplied().filter(|it| {
+            is_grant(it)
+                || (it.kind == EntryKind::Normal && envelope::removes_permissions(&it.data))
+        });
+        for (_, request) in changes.filter_map(|it| auth_request(&it.data)) {
+            match request {
+                Request::RoleGrantPermission(grant) if grant.name == role => {
+                    let other = grant.perm.unwrap_or_default();
+                    shares_key |= auth.shares_key(role, &other);
+                    let former = ends.insert(other.key, other.range_end.clone());
+                    shares_key |= former.is_some_and(|end| end != other.range_end);
+                    grants += 1;
+                }
+                Request::RoleRevokePermission(revoke) if revoke.role == role => revocations += 1,
+                Request::RoleDelete(delete) if delete.role == role => return false,
+                _ => {}
+            }
+        }
+        !auth.shape_of(role).after(grants + 1, shares_key).depends_on_order()
+            || auth.is_sorted_stably_after(role, revocations)
+            || (grants + revocations == 0 && auth.has_one_order_after(role, given))
     }
 
     /// Only `export` turns a ringd member into an etcd member, and that is for all members together.

@@ -101,11 +101,18 @@ impl Node {
     }
 }
 
-/// The user, the role and the permission of the grant in `entry`.
-pub(super) fn valid_grant(entry: &Bytes) -> Option<(Identity, String, Permission)> {
+/// The user and the request of an entry of the Auth service.
+pub(super) fn auth_request(entry: &Bytes) -> Option<(Identity, auth::Request)> {
     let DecodedEntry { who, request, .. } = envelope::unwrap(entry.clone()).ok()?;
     let Request::Auth(request) = request else { return None };
-    let auth::Request::RoleGrantPermission(grant) = *request else { return None };
+    Some((who, *request))
+}
+
+/// The user, the role and the permission of the grant in `entry`.
+pub(super) fn valid_grant(entry: &Bytes) -> Option<(Identity, String, Permission)> {
+    let (who, auth::Request::RoleGrantPermission(grant)) = auth_request(entry)? else {
+        return None;
+    };
     let given = grant.perm.filter(|it| auth::is_valid(&it.key, &it.range_end))?;
     Some((who, grant.name, given))
 }

@@ -268,6 +268,35 @@ fn grant_passes_an_unknown_voter_if_both_orders_give_the_same_list() {
 }
 
 #[test]
+fn concurrent_grants_pass_an_unknown_voter_unless_their_order_may_matter() {
+    let long =
+        String::from_iter(KEYS.chars().chain('A'..='Z').chain('0'..='9').chain("hijklmn".chars()));
+    let distinct = "abcdeopvwxyz";
+    for (keys, more, passed) in
+        [(distinct, "ghi", 3), (distinct, "ghgi", 2), (distinct, "gai", 1), (&long, "gaq", 3)]
+    {
+        let mut net = with_role();
+        let leader = net.leader();
+        fill_role(&mut net, keys);
+        net.run(5_000);
+        net.change(leader, Change::Add(newcomer(4, false))).unwrap();
+        net.node(leader).note_status(NodeId(4), None);
+        let other = pb::AuthRoleDeleteRequest { role: "other".to_owned() }.encode_to_vec();
+        net.node(leader).propose_for(None, Kind::RoleDelete as u32, &other).unwrap();
+        let is_appended = |(at, key): &(usize, char)| {
+            let before = net.node(leader).raft().last_index();
+            propose(
+                &mut net,
+                leader,
+                &permission(Type::Read, &key.to_string(), &format!("~~{at}")),
+            );
+            net.node(leader).raft().last_index() > before
+        };
+        assert_eq!(more.chars().enumerate().take_while(is_appended).count(), passed, "{more}");
+    }
+}
+
+#[test]
 fn grant_whose_order_matters_waits_behind_an_unapplied_revocation() {
     let mut net = with_role();
     let leader = net.leader();
