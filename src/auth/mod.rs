@@ -74,6 +74,8 @@ pub const REVISION: &[u8] = b"revision";
 pub const USER: &[u8] = b"user/";
 pub const ROLE: &[u8] = b"role/";
 
+const UNSHARED_BYTES_MAX: usize = 2 << 10;
+
 /// Error for a stored auth record that is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damaged;
@@ -360,6 +362,27 @@ impl Auth {
             });
             self.losses.note(name, lost, permissions.read());
             (user.permissions, user.was_root) = (permissions.clone(), is_root);
+        }
+        if let [name] = names {
+            self.share_permissions(name.as_ref());
+        }
+    }
+
+    /// Replaces the permissions of a user with the equal ones of another, if they are worth the search.
+    fn share_permissions(&mut self, name: &str) {
+        let Some(user) =
+            self.users.get(name).filter(|it| it.permissions.shared_bytes() > UNSHARED_BYTES_MAX)
+        else {
+            return;
+        };
+        let mut others = self.users.iter().inspect(|_| self.visited += 1).filter(|it| it.0 != name);
+        let twin = others.find(|(_, it)| {
+            it.stored.roles == user.stored.roles && it.permissions.equals(&user.permissions)
+        });
+        if let Some(shared) = twin.map(|(_, it)| it.permissions.clone())
+            && let Some(user) = self.users.get_mut(name)
+        {
+            user.permissions = shared;
         }
     }
 }

@@ -60,6 +60,10 @@ impl Permissions {
         &self.read
     }
 
+    pub(super) fn equals(&self, other: &Permissions) -> bool {
+        (&self.read, &self.write) == (&other.read, &other.write)
+    }
+
     /// One holder's part of the memory.
     pub(super) fn shared_bytes(&self) -> usize {
         let part = |Intervals(it): &Intervals| size_of_val(&**it) / Arc::strong_count(it);
@@ -134,7 +138,7 @@ pub(super) fn difference(
 }
 
 /// The key ranges that a user may read, or may write. They are sorted, and neither overlap nor touch.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Intervals(Arc<[Interval]>);
 
 impl Intervals {

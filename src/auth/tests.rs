@@ -392,3 +392,26 @@ fn change_of_a_role_visits_its_ranges_once_for_all_users_with_the_same_roles() {
         assert_eq!(readable.len(), 100 + usize::from(name == "u50"), "{name}");
     }
 }
+
+#[test]
+fn users_that_get_or_lose_a_role_one_by_one_share_their_permissions() {
+    let mut fixture = Fixture::enabled();
+    fixture.do_all([Request::Disable(Default::default()), add_role("empty")]);
+    fixture.do_all((0..100).map(|n| {
+        let perm = Some(authpb::Permission { key: format!("k{n}").into(), ..Default::default() });
+        Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
+            name: "r".to_owned(),
+            perm,
+        })
+    }));
+    let names = Vec::from_iter((0..100).map(|n| format!("u{n}")));
+    for name in &names {
+        fixture.do_all([add_user(name, true), grant_role(name, "r"), grant_role(name, "empty")]);
+    }
+    for name in &names[..50] {
+        let (name, role) = (name.clone(), "empty".to_owned());
+        fixture.do_all([Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role })]);
+    }
+    let (now, loaded) = (fixture.auth.memory_bytes(), fixture.reopened().memory_bytes());
+    assert!(now < 2 * loaded, "{now} and {loaded} bytes");
+}
