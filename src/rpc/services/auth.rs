@@ -235,6 +235,9 @@ impl Core {
             attempt!(self.admit_request(credentials, &request));
             return error::REQUEST_TOO_LARGE.into();
         }
+        if self.node.applier.auth.adds_range(&request) && !self.admits_auth() {
+            return error::TOO_MANY_REQUESTS.into();
+        }
         // The first calls of a connection have no earlier ones to estimate their cost from.
         if matches!(kind, Kind::RoleGet | Kind::RoleGrantPermission | Kind::RoleRevokePermission)
             && self.admit_request(credentials, &request).is_ok()

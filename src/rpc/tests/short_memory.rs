@@ -182,7 +182,7 @@ fn users_and_roles_stop_growing_while_they_take_much_of_a_full_heap() {
         ..Default::default()
     };
     assert_eq!(error_of(&mut flood, "Auth/RoleRevokePermission", &revoke), "");
-    assert_eq!([20, 21].map(|n| grant(&mut flood, n)), ["", TOO_MANY]);
+    assert_eq!([20, 21, 20].map(|n| grant(&mut flood, n)), ["", TOO_MANY, ""]);
     set_heap(&mut flood, 40);
     assert_eq!(grant(&mut flood, 21), "");
 }

@@ -64,6 +64,7 @@ impl Core {
     }
 
     /// Whether a unary call may add to the state that each member keeps in memory. `bytes` is the size of its request.
+    /// A grant of a permission is checked once it is decoded.
     #[inline]
     pub(crate) fn admits_state(
         &mut self,
@@ -75,17 +76,14 @@ impl Core {
             Method::LeaseGrant => {
                 connections.get(caller.connection).is_none_or(|it| self.admits_lease(it))
             }
-            Method::UserAdd
-            | Method::UserGrantRole
-            | Method::RoleAdd
-            | Method::RoleGrantPermission => self.admits_auth(),
+            Method::UserAdd | Method::UserGrantRole | Method::RoleAdd => self.admits_auth(),
             // A client may supply a hash of any length.
             Method::UserChangePassword if bytes > PASSWORD_CHANGE_BYTES => self.admits_auth(),
             _ => true,
         }
     }
 
-    fn admits_auth(&mut self) -> bool {
+    pub(crate) fn admits_auth(&mut self) -> bool {
         if self.budget().admits(usize::MAX, false) {
             return true;
         }
