@@ -92,9 +92,6 @@ pub const TXN_PARTS_ON_ARRIVAL_MAX: usize = crate::node::LARGE_REQUEST_BYTES / 2
 /// While large responses take twice their limit, such transactions start at this interval. It grows with the square of that
 /// memory, up to fourfold. If they stopped, one client that does not read could block those of all others.
 pub const LONG_TXN_INTERVAL_MS: u64 = 500;
-/// While one waits for that, a response that takes this much memory ends if its client reads nothing for this long.
-pub const CONTENDED_RESPONSE_BYTES: usize = 1 << 20;
-pub const CONTENDED_STALL_MS: u64 = 3_000;
 
 /// A compressed request needs no reservation if it grows to these bytes, or by this factor.
 pub const UNRESERVED_BYTES: usize = 64 << 10;

@@ -2,11 +2,8 @@
 //!
 //! Its job stays in its flow, and gets the result. The decoded form takes up to 90 MB, so there is only one at a time.
 
-use std::cell::Cell;
-
 use bytes::Bytes;
 
-use super::Scheduler;
 use super::job::{self, Class, Work};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::{TxnDecoder, TxnGarbage};
@@ -31,8 +28,6 @@ pub(super) struct LongTxns {
     garbage: TxnGarbage,
     /// The time at which the last transaction of each class has started.
     started_ms: [u64; CLASSES],
-    /// The last time at which one had to wait for the memory of large responses.
-    paced_ms: Cell<Option<u64>>,
 }
 
 enum Stage {
@@ -67,30 +62,13 @@ impl LongTxns {
             (bytes as f64 / (2 * limits::LARGE_RESPONSES_BYTES_MAX) as f64).clamp(1.0, 2.0);
         let interval_ms =
             (limits::LONG_TXN_INTERVAL_MS as f64 * excess.powi(2)) as u64 >> (2 * class);
-        let is_paced = now_ms < self.started_ms[class] + interval_ms;
-        if is_paced {
-            self.paced_ms.set(Some(now_ms));
-        }
-        is_paced
+        now_ms < self.started_ms[class] + interval_ms
     }
 }
 
 /// The largest class is 0.
 fn class_of(parts: u32) -> usize {
     (LARGEST_CLASS_PARTS.ilog2().saturating_sub(parts.max(1).ilog2()) as usize).min(CLASSES - 1)
-}
-
-impl Scheduler {
-    /// How long the client of a response that takes `bytes` of memory may read nothing.
-    pub fn stall_timeout_ms(&self, bytes: usize, now_ms: u64) -> u64 {
-        let is_recent = |paced_ms: u64| now_ms < paced_ms + limits::LONG_TXN_INTERVAL_MS;
-        match bytes >= limits::CONTENDED_RESPONSE_BYTES
-            && self.long_txns.paced_ms.get().is_some_and(is_recent)
-        {
-            true => limits::CONTENDED_STALL_MS,
-            false => limits::STALL_TIMEOUT_MS,
-        }
-    }
 }
 
 impl Core {

@@ -108,8 +108,7 @@ impl Core {
         let Some(Call::LargeRange(call)) = connection.calls.get_mut(&stream) else {
             return SliceStatus::Finished;
         };
-        let timeout_ms = self.scheduler.stall_timeout_ms(call.bytes, self.now_ms);
-        if let Some(code) = call.stall_timeout.reset_code_after(timeout_ms, queued, self.now_ms) {
+        if let Some(code) = call.stall_timeout.reset_code(queued, self.now_ms) {
             let caller = call.caller;
             connection.forget(stream);
             if let Some((connection, stream)) = connections.touch_stream(key) {

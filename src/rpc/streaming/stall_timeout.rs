@@ -46,16 +46,6 @@ impl StallTimeout {
     /// Returns the code to reset the stream with, if the client has stalled or its deadline has passed. `queued` is the
     /// stream's unsent output in bytes.
     pub fn reset_code(&mut self, queued: usize, now_ms: u64) -> Option<ErrorCode> {
-        self.reset_code_after(limits::STALL_TIMEOUT_MS, queued, now_ms)
-    }
-
-    /// Like [`StallTimeout::reset_code`], with another timeout.
-    pub fn reset_code_after(
-        &mut self,
-        timeout_ms: u64,
-        queued: usize,
-        now_ms: u64,
-    ) -> Option<ErrorCode> {
         let sent_bytes = self.queued_bytes.saturating_sub(queued as u64);
         // With nothing queued, the client is waiting for the server, which is no stall.
         if sent_bytes > self.sent_bytes || queued == 0 {
@@ -65,7 +55,7 @@ impl StallTimeout {
         if now_ms >= self.deadline_ms {
             return Some(ErrorCode::CANCEL);
         }
-        let stalls = now_ms - self.progress_ms >= timeout_ms;
+        let stalls = now_ms - self.progress_ms >= limits::STALL_TIMEOUT_MS;
         stalls.then_some(ErrorCode::ENHANCE_YOUR_CALM)
     }
 }

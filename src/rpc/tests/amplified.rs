@@ -230,17 +230,12 @@ fn with_holders(holders: usize, others: usize) -> Flood {
     flood
 }
 
-/// Lets `ms` pass, in which each of the `trickling` calls reads one byte in a turn. Returns the number of large responses.
-fn pass(flood: &mut Flood, trickling: &[(usize, u32)], ms: u64) -> usize {
-    let Flood { fixture, peers, .. } = flood;
+/// Lets `ms` pass, in which no client reads. Returns the number of large responses.
+fn pass(Flood { fixture, .. }: &mut Flood, ms: u64) -> usize {
     for _ in 0..ms / 10 {
         fixture.now_ms += 9;
         fixture.turn();
         fixture.finish_log_write();
-        for (at, stream) in trickling {
-            peers[*at].send(fixture, &frame(8, 0, *stream, &1_u32.to_be_bytes()));
-            fixture.server.take_output(peers[*at].id, usize::MAX, &mut Vec::new());
-        }
     }
     fixture.server.core.scheduler.streams.large_ranges()
 }
@@ -254,25 +249,26 @@ fn nested_nothing(width: usize) -> TxnRequest {
 #[test]
 fn transactions_of_many_operations_start_slowly_while_such_responses_take_much_memory() {
     let mut flood = with_holders(7, 0);
-    let slow = flood.open.clone();
-    assert!((1..=2).contains(&pass(&mut flood, &slow, 450)));
-    assert_eq!(pass(&mut flood, &slow, 3_300), 3, "the interval grows with the memory");
-    assert_eq!(pass(&mut flood, &slow, 12_000), 4, "the connections of the others are closed");
-    assert!(!flood.fixture.server.core.scheduler.has_large_writes(), "slow readers must stop none");
+    assert!((1..=2).contains(&pass(&mut flood, 450)));
+    assert_eq!(pass(&mut flood, 3_300), 3, "the interval grows with the memory");
+    assert_eq!(pass(&mut flood, 12_000), 4, "the connections of the others are closed");
+    assert!(
+        !flood.fixture.server.core.scheduler.has_large_writes(),
+        "unread responses must stop none"
+    );
 }
 
 #[test]
 fn long_transactions_of_different_sizes_do_not_delay_each_other() {
     let mut flood = with_holders(3, 2);
-    let slow = flood.open.clone();
-    assert_eq!(pass(&mut flood, &slow, 5_000), 3);
+    assert_eq!(pass(&mut flood, 5_000), 3);
     assert!(56 * 56 > 3 * flood.fixture.server.core.options.max_txn_ops, "it must count as long");
     let Flood { fixture, peers, .. } = &mut flood;
     peers[3..].iter_mut().for_each(|it| it.send(fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0])));
     let shorter =
         Vec::from_iter((0..100).map(|_| peers[3].call(fixture, TXN, &nested_nothing(56))));
     let longer = [(); 2].map(|()| peers[4].call(fixture, TXN, &nested_nothing(110)));
-    pass(&mut flood, &slow, 1_500);
+    pass(&mut flood, 1_500);
     let Flood { fixture, peers, .. } = &mut flood;
     peers[3..].iter_mut().for_each(|it| it.take(fixture));
     let count = |at: usize, all: &[u32]| {
@@ -280,20 +276,6 @@ fn long_transactions_of_different_sizes_do_not_delay_each_other() {
     };
     assert_eq!(count(4, &longer), 2);
     assert!((10..100).contains(&count(3, &shorter)), "{}", count(3, &shorter));
-}
-
-#[test]
-fn unread_response_of_a_long_transaction_ends_early_only_if_another_one_waits() {
-    let mut flood = with_holders(2, 1);
-    assert_eq!(pass(&mut flood, &[], 10_000), 2);
-    (0..2).for_each(|_| flood.call(2, TXN, &nested_nothing(130)));
-    pass(&mut flood, &[], 1_000);
-    let Flood { fixture, peers, .. } = &mut flood;
-    assert_eq!(
-        [0, 1].map(|at| fixture.server.connections.get(peers[at].id).unwrap().large_ranges),
-        [0; 2]
-    );
-    assert!(!flood.fixture.server.core.scheduler.has_large_writes());
 }
 
 #[test]
