@@ -19,7 +19,7 @@ use crate::store::Store;
 const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
 /// The cost (`store::cost`) of merging one permission into those of a user, and of encoding a byte of users or roles.
 const VISIT_COST: u64 = 200;
-pub(crate) const ENCODED_BYTE_COST: u64 = 4;
+const ENCODED_BYTE_COST: u64 = 4;
 
 pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
     let mut auth = Auth::default();
@@ -144,6 +144,12 @@ impl Applier {
             | Request::ClusterVersion(_)
             | Request::Other => Ok(()),
         }
+    }
+
+    /// Estimates the cost of applying `request` now.
+    pub(crate) fn auth_cost(&self, request: &auth::Request) -> u64 {
+        let (bytes, visits) = self.auth.work(request);
+        bytes as u64 * ENCODED_BYTE_COST + visits as u64 * VISIT_COST
     }
 
     pub(super) fn apply_auth(

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::limits::RECORD_BYTES_MAX;
 use super::permissions::is_valid;
-use super::{Auth, AuthError, Request, go_sort};
+use super::{Auth, AuthError, go_sort};
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
 
@@ -198,13 +198,10 @@ impl Auth {
         start_keys > go_sort::UNSTABLE.end() + revocations
     }
 
-    /// Whether `request` grants a permission on a range that its role does not list yet.
-    pub(crate) fn adds_range(&self, request: &Request) -> bool {
-        let Request::RoleGrantPermission(grant) = request else { return false };
-        grant.perm.as_ref().is_some_and(|given| {
-            let same_key = with_key(self.permissions_in(&grant.name), &given.key);
-            same_key.iter().all(|it| it.range_end != given.range_end)
-        })
+    pub(super) fn lists_range(&self, role: &str, given: &Permission) -> bool {
+        with_key(self.permissions_in(role), &given.key)
+            .iter()
+            .any(|it| it.range_end == given.range_end)
     }
 
     fn permissions_in(&self, role: &str) -> &[Permission] {

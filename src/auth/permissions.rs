@@ -10,6 +10,9 @@ use bytes::Bytes;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 
+/// The overhead of a copied key.
+pub(super) const ALLOCATION_BYTES: usize = 64;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Right {
     Read,
@@ -20,13 +23,18 @@ pub enum Right {
 pub struct Permissions {
     read: Intervals,
     write: Intervals,
+    /// The memory of the interval ends of single keys, which are copies.
+    copied_bytes: usize,
 }
 
 impl Permissions {
     pub fn of<'p>(permissions: impl Iterator<Item = &'p Permission>) -> Permissions {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let (mut read, mut write, mut copied_bytes) = (Vec::new(), Vec::new(), 0);
         for permission in permissions {
             let interval = interval(permission.key.clone(), permission.range_end.clone());
+            if permission.range_end.is_empty() {
+                copied_bytes += permission.key.len() + ALLOCATION_BYTES;
+            }
             match Type::try_from(permission.perm_type) {
                 Ok(Type::Readwrite) => {
                     read.push(interval.clone());
@@ -38,7 +46,7 @@ impl Permissions {
                 Err(_) => {}
             }
         }
-        Permissions { read: Intervals::of(read), write: Intervals::of(write) }
+        Permissions { read: Intervals::of(read), write: Intervals::of(write), copied_bytes }
     }
 
     pub fn permit(&self, right: Right, key: &[u8], range_end: &[u8]) -> bool {
@@ -66,8 +74,8 @@ impl Permissions {
 
     /// One holder's part of the memory.
     pub(super) fn shared_bytes(&self) -> usize {
-        let part = |Intervals(it): &Intervals| size_of_val(&**it) / Arc::strong_count(it);
-        part(&self.read) + part(&self.write)
+        let bytes = size_of_val(&*self.read.0) + size_of_val(&*self.write.0) + self.copied_bytes;
+        bytes / Arc::strong_count(&self.write.0)
     }
 
     /// The sorted ranges that the user may read.

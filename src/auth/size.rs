@@ -2,6 +2,7 @@
 
 use prost::Message;
 
+use super::permissions::{ALLOCATION_BYTES, Interval};
 use super::{Auth, Request};
 use crate::proto::authpb::Permission;
 
@@ -24,14 +25,36 @@ impl Auth {
         roles.chain(users).map(|bytes| RECORD_BYTES + bytes).sum()
     }
 
-    /// The size of the role that applying `request` encodes as a whole.
-    pub(crate) fn encoded_bytes(&self, request: &Request) -> usize {
-        let role = match request {
-            Request::RoleGet(get) => &get.role,
-            Request::RoleGrantPermission(grant) => &grant.name,
-            Request::RoleRevokePermission(revoke) => &revoke.role,
-            _ => return 0,
+    /// The most memory that `request` adds, if it grants a permission on a new range. Each user of the role may get a copy.
+    pub(crate) fn added_bytes(&self, request: &Request) -> Option<usize> {
+        let Request::RoleGrantPermission(grant) = request else { return None };
+        let given = grant.perm.as_ref().filter(|it| !self.lists_range(&grant.name, it))?;
+        let copy = if given.range_end.is_empty() { given.key.len() + ALLOCATION_BYTES } else { 0 };
+        Some(self.count_holders(&grant.name) * (copy + 2 * size_of::<Interval>()))
+    }
+
+    /// The bytes that applying `request` encodes, and the most users and permissions that it visits.
+    pub(crate) fn work(&self, request: &Request) -> (usize, usize) {
+        let of_role = |name: &str, is_changed: bool| {
+            let Some(role) = self.roles.get(name) else { return (0, 0) };
+            let visits = || self.users.len() + self.count_holders(name) * role.key_permission.len();
+            (role.encoded_len(), if is_changed { visits() } else { 0 })
         };
-        self.roles.get(role).map_or(0, Message::encoded_len)
+        match request {
+            Request::RoleGet(get) => of_role(&get.role, false),
+            Request::RoleGrantPermission(grant) => of_role(&grant.name, true),
+            Request::RoleRevokePermission(revoke) => of_role(&revoke.role, true),
+            Request::RoleDelete(delete) => of_role(&delete.role, true),
+            Request::RoleList(_) => (self.roles.keys().map(String::len).sum(), self.roles.len()),
+            Request::UserList(_) => (self.users.keys().map(String::len).sum(), self.users.len()),
+            Request::UserGet(get) => {
+                (self.users.get(&get.name).map_or(0, |it| it.stored.encoded_len()), 0)
+            }
+            _ => (0, 0),
+        }
+    }
+
+    fn count_holders(&self, role: &str) -> usize {
+        self.users.values().filter(|it| it.has_role(role)).count()
     }
 }

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
-use crate::apply::ENCODED_BYTE_COST;
 use crate::apply::Reply;
 use crate::auth::jwt::Verified;
 use crate::auth::password::{Done, Op, PASSWORD_BYTES_MAX, Secret};
@@ -235,15 +234,15 @@ impl Core {
             attempt!(self.admit_request(credentials, &request));
             return error::REQUEST_TOO_LARGE.into();
         }
-        if self.node.applier.auth.adds_range(&request) && !self.admits_auth() {
-            return error::TOO_MANY_REQUESTS.into();
-        }
-        // The first calls of a connection have no earlier ones to estimate their cost from.
-        if matches!(kind, Kind::RoleGet | Kind::RoleGrantPermission | Kind::RoleRevokePermission)
-            && self.admit_request(credentials, &request).is_ok()
-        {
-            let cost = self.node.applier.auth.encoded_bytes(&request) as u64 * ENCODED_BYTE_COST;
-            caller.cost = caller.cost.max(cost.try_into().unwrap_or(u32::MAX));
+        // A request that will be denied adds nothing, and must cause no search.
+        if self.admit_request(credentials, &request).is_ok() {
+            let added = self.node.applier.auth.added_bytes(&request);
+            if added.is_some_and(|bytes| !self.admits_auth(bytes)) {
+                return error::TOO_MANY_REQUESTS.into();
+            }
+            // The first calls of a connection have no earlier ones to estimate their cost from.
+            let cost = self.node.applier.auth_cost(&request).min(limits::WRITE_WINDOW_COST);
+            caller.cost = caller.cost.max(cost as u32);
         }
         self.propose_auth(credentials, caller, kind, &message)
     }

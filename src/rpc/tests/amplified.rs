@@ -149,6 +149,21 @@ fn first_reads_of_a_large_role_count_with_its_size() {
 }
 
 #[test]
+fn first_lists_of_many_roles_count_with_their_size() {
+    let mut flood = Flood::new(41);
+    for n in 0..150 {
+        flood.time(
+            0,
+            "/etcdserverpb.Auth/RoleAdd",
+            &AuthRoleAddRequest { name: format!("{n:3500}") },
+        );
+    }
+    (1..41).for_each(|at| flood.call(at, "/etcdserverpb.Auth/RoleList", &()));
+    let proposed = flood.fixture.server.core.proposals.len();
+    assert!((1..=5).contains(&proposed), "{proposed}");
+}
+
+#[test]
 fn observers_are_refused_before_long_keys_fill_the_memory() {
     let observe = LeaderRequest { name: "key".into() };
     let start = |key: &str| {

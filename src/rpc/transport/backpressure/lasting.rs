@@ -76,22 +76,25 @@ impl Core {
             Method::LeaseGrant => {
                 connections.get(caller.connection).is_none_or(|it| self.admits_lease(it))
             }
-            Method::UserAdd | Method::UserGrantRole | Method::RoleAdd => self.admits_auth(),
+            Method::UserAdd | Method::UserGrantRole | Method::RoleAdd => self.admits_auth(0),
             // A client may supply a hash of any length.
-            Method::UserChangePassword if bytes > PASSWORD_CHANGE_BYTES => self.admits_auth(),
+            Method::UserChangePassword if bytes > PASSWORD_CHANGE_BYTES => self.admits_auth(0),
             _ => true,
         }
     }
 
-    pub(crate) fn admits_auth(&mut self) -> bool {
-        if self.budget().admits(usize::MAX, false) {
+    /// Whether users and roles may grow. One request may add far more than its size: `bytes`.
+    pub(crate) fn admits_auth(&mut self, bytes: usize) -> bool {
+        let budget = self.budget();
+        let grown = MemoryBudget { used_bytes: budget.used_bytes + bytes as u64, ..budget };
+        if grown.admits(usize::MAX, false) {
             return true;
         }
         let auth = &self.node.applier.auth;
         if self.auth.memory.0 != auth.revision() {
             self.auth.memory = (auth.revision(), auth.memory_bytes());
         }
-        self.admits("users and roles", self.auth.memory.1, false)
+        self.admits_within(grown, "users and roles", self.auth.memory.1 + bytes, false)
     }
 
     pub(crate) fn admits_lease(&mut self, connection: &mut Connection) -> bool {
@@ -125,7 +128,18 @@ impl Core {
 
     #[inline]
     fn admits(&mut self, kind: &str, total_bytes: usize, is_modest: bool) -> bool {
-        let is_admitted = self.budget().admits(total_bytes, is_modest);
+        self.admits_within(self.budget(), kind, total_bytes, is_modest)
+    }
+
+    #[inline]
+    fn admits_within(
+        &mut self,
+        budget: MemoryBudget,
+        kind: &str,
+        total_bytes: usize,
+        is_modest: bool,
+    ) -> bool {
+        let is_admitted = budget.admits(total_bytes, is_modest);
         if !is_admitted && self.now_ms >= self.next_memory_warning_ms {
             self.next_memory_warning_ms = self.now_ms + WARNING_INTERVAL_MS;
             tracing::warn!(
