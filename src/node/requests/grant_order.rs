@@ -51,7 +51,7 @@ impl Node {
             return Ok(entry);
         }
         // Every kind of member may get such an entry.
-        if self.has_one_order(role, given) {
+        if self.has_one_order(role, given, earlier) {
             return Ok(envelope::with_etcd_order(entry));
         }
         if let Some(id) = unknown.filter(|_| self.requests.grants.warns_ms <= self.now_ms) {
@@ -66,7 +66,7 @@ impl Node {
     }
 
     /// Whether both orders give the same list after a grant of `given`, whichever of the unapplied entries succeed.
-    fn has_one_order(&self, role: &str, given: &Permission) -> bool {
+    fn has_one_order(&self, role: &str, given: &Permission, earlier: Option<usize>) -> bool {
         let auth = &self.applier.auth;
         let mut ends = BTreeMap::from([(given.key.clone(), given.range_end.clone())]);
         let (mut grants, mut revocations, mut shares_key) = (0, 0, auth.shares_key(role, given));
@@ -88,9 +88,11 @@ impl Node {
                 _ => {}
             }
         }
+        // Otherwise the grant may get a revocation that the applied state does not need, and is then sorted.
+        let is_alone = earlier == Some(0) && grants + revocations == 0;
         !auth.shape_of(role).after(grants + 1, shares_key).depends_on_order()
             || auth.is_sorted_stably_after(role, revocations)
-            || (grants + revocations == 0 && auth.has_one_order_after(role, given))
+            || (is_alone && auth.has_one_order_after(role, given))
     }
 
     /// Only `export` turns a ringd member into an etcd member, and that is for all members together.

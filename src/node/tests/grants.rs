@@ -297,6 +297,26 @@ fn concurrent_grants_pass_an_unknown_voter_unless_their_order_may_matter() {
 }
 
 #[test]
+fn new_type_from_a_new_leader_keeps_the_order_of_an_earlier_release() {
+    let mut net = with_role();
+    let (leader, follower) = (net.leader(), net.follower());
+    fill_role(&mut net, &format!("{KEYS}g"));
+    net.run(5_000);
+    net.change(leader, Change::Add(newcomer(4, false))).unwrap();
+    net.run(200);
+    net.node(leader).transfer_leadership(NodeId(follower)).unwrap();
+    net.until("a new leader", |net| net.node(follower).raft().is_leader());
+    net.node(follower).note_status(NodeId(4), None);
+    let given = permission(Type::Write, "g", "~12");
+    propose(&mut net, follower, &given);
+    net.run(500);
+    let found = listed(&mut net, follower);
+    let same_key = found.iter().filter(|it| it.key == "p").map(|it| it.range_end.clone());
+    assert_eq!(Vec::from_iter(same_key), ["~05", "~06"]);
+    assert!(found.contains(&given));
+}
+
+#[test]
 fn grant_whose_order_matters_waits_behind_an_unapplied_revocation() {
     let mut net = with_role();
     let leader = net.leader();
