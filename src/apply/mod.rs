@@ -34,10 +34,10 @@ pub(crate) mod written_keys;
 
 use prost::Message;
 
+/// The response to an applied request, for the client that proposed it.
 pub use crate::mvcc::Reply;
 pub use alarm::Alarms;
 pub(crate) use alarm::settling_entry;
-/// The response to an applied request, for the client that proposed it.
 pub(crate) use slices::Slices;
 pub use state::{adopt, identity, touch};
 pub(crate) use state::{is_half_filled, may_be_incomplete, may_have_lost_content};
