@@ -10,9 +10,6 @@ use bytes::Bytes;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 
-/// The overhead of a copied key.
-pub(super) const ALLOCATION_BYTES: usize = 64;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Right {
     Read,
@@ -23,18 +20,13 @@ pub enum Right {
 pub struct Permissions {
     read: Intervals,
     write: Intervals,
-    /// The memory of the interval ends of single keys, which are copies.
-    copied_bytes: usize,
 }
 
 impl Permissions {
     pub fn of<'p>(permissions: impl Iterator<Item = &'p Permission>) -> Permissions {
-        let (mut read, mut write, mut copied_bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut read, mut write) = (Vec::new(), Vec::new());
         for permission in permissions {
             let interval = interval(permission.key.clone(), permission.range_end.clone());
-            if permission.range_end.is_empty() {
-                copied_bytes += permission.key.len() + ALLOCATION_BYTES;
-            }
             match Type::try_from(permission.perm_type) {
                 Ok(Type::Readwrite) => {
                     read.push(interval.clone());
@@ -46,7 +38,7 @@ impl Permissions {
                 Err(_) => {}
             }
         }
-        Permissions { read: Intervals::of(read), write: Intervals::of(write), copied_bytes }
+        Permissions { read: Intervals::of(read), write: Intervals::of(write) }
     }
 
     pub fn permit(&self, right: Right, key: &[u8], range_end: &[u8]) -> bool {
@@ -66,16 +58,6 @@ impl Permissions {
 impl Permissions {
     pub(super) fn read(&self) -> &Intervals {
         &self.read
-    }
-
-    pub(super) fn equals(&self, other: &Permissions) -> bool {
-        (&self.read, &self.write) == (&other.read, &other.write)
-    }
-
-    /// One holder's part of the memory.
-    pub(super) fn shared_bytes(&self) -> usize {
-        let bytes = size_of_val(&*self.read.0) + size_of_val(&*self.write.0) + self.copied_bytes;
-        bytes / Arc::strong_count(&self.write.0)
     }
 
     /// The sorted ranges that the user may read.
@@ -146,7 +128,7 @@ pub(super) fn difference(
 }
 
 /// The key ranges that a user may read, or may write. They are sorted, and neither overlap nor touch.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) struct Intervals(Arc<[Interval]>);
 
 impl Intervals {

@@ -44,9 +44,10 @@ impl Converter {
         Converter { of, at: 0, open: Vec::new(), skipped: 0, result: None }
     }
 
-    /// The size of the output so far.
+    /// The size of the output so far, and of an error.
     pub fn bytes(&self) -> usize {
-        self.open.iter().map(|it| it.out.len()).sum()
+        let error = self.result.as_ref().and_then(|it| it.as_ref().err());
+        self.open.iter().map(|it| it.out.len()).chain(error.map(String::len)).sum()
     }
 
     /// Continues with a longer `beginning` of the value (`Values::beginning`). An error is kept until the end, because a

@@ -183,19 +183,19 @@ pub(super) fn value(
 pub fn string(text: &str, escape: Escape, out: &mut String) {
     out.push('"');
     for c in text.chars() {
-        let _ = match c {
-            '"' | '\\' => write!(out, "\\{c}"),
-            '\u{8}' => write!(out, "\\b"),
-            '\u{c}' => write!(out, "\\f"),
-            '\n' => write!(out, "\\n"),
-            '\r' => write!(out, "\\r"),
-            '\t' => write!(out, "\\t"),
-            '\0'..' ' => write!(out, "\\u{:04x}", c as u32),
+        match c {
+            '"' | '\\' => out.extend(['\\', c]),
+            '\u{8}' => out.push_str("\\b"),
+            '\u{c}' => out.push_str("\\f"),
+            '\n' => out.push_str("\\n"),
+            '\r' => out.push_str("\\r"),
+            '\t' => out.push_str("\\t"),
+            '\0'..' ' => _ = write!(out, "\\u{:04x}", c as u32),
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' if escape == Escape::Html => {
-                write!(out, "\\u{:04x}", c as u32)
+                _ = write!(out, "\\u{:04x}", c as u32)
             }
-            _ => write!(out, "{c}"),
-        };
+            _ => out.push(c),
+        }
     }
     out.push('"');
 }

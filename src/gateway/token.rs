@@ -25,13 +25,10 @@ pub enum Kind<'a> {
     End,
 }
 
-/// An error is kept until its request ends, and no limit counts it.
-const QUOTED_BYTES_MAX: usize = 1 << 10;
-
 impl Token<'_> {
-    /// The beginning of the token's source text, for error messages.
+    /// The token's source text, for error messages.
     pub fn raw(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.raw[..self.raw.len().min(QUOTED_BYTES_MAX)])
+        String::from_utf8_lossy(self.raw)
     }
 }
 

@@ -12,28 +12,19 @@ pub struct RpcError {
     pub message: Cow<'static, str>,
 }
 
-const MESSAGE_BYTES_MAX: usize = 4 << 10;
-
 impl RpcError {
     pub const fn new(code: Code, message: &'static str) -> RpcError {
         RpcError { code, message: Cow::Borrowed(message) }
     }
 
-    /// Shortens a long message, which may quote a request.
-    pub fn with(code: Code, mut message: String) -> RpcError {
-        if message.len() > MESSAGE_BYTES_MAX {
-            message = message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned();
-        }
+    pub fn with(code: Code, message: String) -> RpcError {
         RpcError { code, message: Cow::Owned(message) }
     }
 }
 
 impl From<Status> for RpcError {
     fn from(status: Status) -> RpcError {
-        match status.message {
-            Cow::Owned(message) => RpcError::with(status.code, message),
-            message => RpcError { code: status.code, message },
-        }
+        RpcError { code: status.code, message: status.message }
     }
 }
 

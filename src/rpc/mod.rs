@@ -63,6 +63,7 @@ pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
 pub use streaming::read_job::ReadJob;
 pub(crate) use transport::backpressure::input_order::{LastRead, in_reading_order};
+use transport::backpressure::share::Total;
 pub use transport::connection::ConnId;
 pub(crate) use transport::endpoint::SizedReads;
 pub use transport::endpoint::{Endpoint, ListenerKind};
@@ -164,6 +165,8 @@ struct Core {
     /// Whether the member accepts connections although it is not ready yet. Status is then the only RPC that it serves.
     is_early: bool,
     json_cost: JsonCost,
+    /// The memory of the long errors that the gateway keeps.
+    long_errors: Total,
     output: Output,
     /// Outgoing messages for other members, queued until the networking code collects them with `take_messages`.
     messages: Vec<(NodeId, PeerMessage)>,
@@ -218,6 +221,7 @@ impl Server {
                 stopping: false,
                 is_early: false,
                 json_cost: JsonCost::default(),
+                long_errors: Total::default(),
                 output: Output::default(),
                 messages: Vec::new(),
                 peers_changed: true,

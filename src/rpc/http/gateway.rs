@@ -10,7 +10,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::host_check::HostCheck;
-use super::{Fields, Request, Response, header_block};
+use super::{Fields, Request, Response, header_block, long_errors};
 use crate::gateway::{self, Parts, Requests, Route};
 use crate::grpc::{self, Code, Counted};
 use crate::h2::{ErrorCode, StreamId};
@@ -19,6 +19,7 @@ use crate::proto::schema;
 use crate::rpc::encode::Message;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::{self, Method};
+use crate::rpc::transport::backpressure::share::Share;
 use crate::rpc::transport::connection::{ConnId, Connection, Protocol, Sender};
 use crate::rpc::transport::dispatch;
 use crate::rpc::{ListenerKind, Server, limits};
@@ -36,6 +37,8 @@ pub struct GatewayCall {
     /// The error with which the request was refused, if any. It is sent once the HTTP request has ended, and no gRPC
     /// call is started.
     refused: Option<RpcError>,
+    /// The memory of that error, if it is long.
+    long_error: Share,
     /// No more request messages are accepted, because the body has ended or is malformed.
     input_ended: bool,
     /// The call uses a WebSocket: each request and each response line is one WebSocket message.
@@ -109,7 +112,12 @@ impl Server {
             // A refused call never starts, so any method serves as a placeholder.
             _ => (&schema::METHODS[0], Some(NOT_FOUND)),
         };
-        let refused = refused.or_else(|| bad_timeout(request));
+        let (mut long_error, output_bytes) =
+            (self.core.long_errors.share(), connection.output.total());
+        let refused = refused.or_else(|| {
+            bad_timeout(request)
+                .map(|it| long_errors::invalid_argument(it, &mut long_error, output_bytes))
+        });
         let is_refused = refused.is_some();
         let mut request = request.clone();
         let protocol = request.field("sec-websocket-protocol").cloned();
@@ -135,6 +143,7 @@ impl Server {
             cors,
             message: None,
             refused,
+            long_error,
             input_ended: false,
             is_websocket,
             started: false,
@@ -233,7 +242,14 @@ impl Server {
         if call.message.is_none() {
             match call.requests.next_message() {
                 Ok(message) => call.message = message,
-                Err(text) => call.refuse(RpcError::with(Code::InvalidArgument, text)),
+                Err(text) => {
+                    let error = long_errors::invalid_argument(
+                        text,
+                        &mut call.long_error,
+                        connection.output.total(),
+                    );
+                    call.refuse(error);
+                }
             }
         }
         if call.requests.buffered_bytes() > bytes_max {
@@ -286,6 +302,7 @@ impl Server {
         // This comes first, because the end of the body can complete the last message.
         call.requests.end();
         if let Some(error) = call.refused.take() {
+            self.core.scheduler.received += error.message.len() as u64 * limits::JSON_BYTE_COST;
             return connection.gateway_respond(stream, Err(error));
         }
         if call.method.client_streams {
@@ -298,6 +315,9 @@ impl Server {
             Some(message) => Ok(Some(message)),
             None => call.requests.next_message(),
         };
+        let message = message.map_err(|it| {
+            long_errors::invalid_argument(it, &mut call.long_error, connection.output.total())
+        });
         // The message now moves to the gRPC decoder, and must not be counted twice.
         connection.count_gateway(stream);
         match message {
@@ -307,10 +327,7 @@ impl Server {
                     self.data(id, stream, framed);
                 }
             }
-            Err(text) => {
-                let error = RpcError::with(Code::InvalidArgument, text);
-                connection.gateway_respond(stream, Err(error));
-            }
+            Err(error) => connection.gateway_respond(stream, Err(error)),
         }
     }
 
@@ -356,12 +373,9 @@ impl GatewayCall {
 }
 
 /// The gateway's error for an invalid `grpc-timeout` header, if the request has one.
-fn bad_timeout(request: &Request) -> Option<RpcError> {
-    let timeout = request.field("grpc-timeout")?;
-    grpc::parse_timeout(timeout).err().map(|_| {
-        let text = format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout));
-        RpcError::with(Code::InvalidArgument, text)
-    })
+fn bad_timeout(request: &Request) -> Option<String> {
+    let timeout = request.field("grpc-timeout").filter(|it| grpc::parse_timeout(it).is_err())?;
+    Some(format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout)))
 }
 
 fn framed(message: &[u8]) -> Bytes {

@@ -11,6 +11,7 @@ pub mod gateway;
 mod health;
 pub mod host_check;
 pub mod http1;
+mod long_errors;
 mod websocket;
 
 use std::borrow::Cow;

@@ -6,7 +6,6 @@ use super::fixture::{Fixture, Peer, frame};
 use crate::grpc;
 use crate::h2::encode_block;
 use crate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request};
-use crate::rpc::error::RpcError;
 use crate::rpc::{ConnId, ListenerKind};
 
 fn post(
@@ -56,18 +55,23 @@ fn gateway_calls_work_over_http2_with_split_bodies() {
 }
 
 #[test]
-fn errors_quote_only_the_beginning_of_long_input() {
+fn errors_quote_a_long_value_only_while_few_such_errors_are_kept() {
     let mut fixture = Fixture::ready();
-    let mut peer = fixture.connect();
-    let long = "é".repeat(7_000);
-    for (stream, field) in [(1, "limit"), (3, "keys_only")] {
-        let body = format!(r#"{{"{field}":"{long}"}}"#);
-        post(&mut fixture, &mut peer, stream, "/v3/kv/range", &[&body], true);
-        let error = text(&peer, stream);
-        assert!(error.starts_with(r#"{"code":3,"#) && error.len() < 1_200, "{}", error.len());
+    let (mut holder, mut other) = (fixture.connect(), fixture.connect());
+    let body = format!(r#"{{"limit":"{}"}}"#, "é".repeat(7_000));
+    let mut error_bytes = |fixture: &mut Fixture, stream: u32| {
+        post(fixture, &mut other, stream, "/v3/kv/range", &[&body], true);
+        assert!(text(&other, stream).starts_with(r#"{"code":3,"#));
+        text(&other, stream).len()
+    };
+    assert!(error_bytes(&mut fixture, 1) > 14_000);
+    for n in 0..700 {
+        post(&mut fixture, &mut holder, 2 * n + 1, "/v3/kv/range", &[&body], false);
     }
-    let error = RpcError::from(grpc::Status::unknown_encoding(long.as_bytes()));
-    assert!((4_000..=4_096).contains(&error.message.len()));
+    assert!(fixture.server.core.long_errors.bytes() < 9 << 20);
+    assert!((4_000..4_200).contains(&error_bytes(&mut fixture, 3)));
+    fixture.server.disconnect(holder.id);
+    assert!(error_bytes(&mut fixture, 5) > 14_000);
 }
 
 #[test]
