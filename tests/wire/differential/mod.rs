@@ -133,8 +133,8 @@ fn sequence(seed: u64, tally: &mut Tally) -> Result<(), String> {
 
     let mut report =
         format!("\nseed {seed} differs ({limits:?}, replay: {})\n{difference}", replay(seed));
-    // Print the report first, because shrinking may take minutes.
-    eprintln!("{report}");
+    // Shrinking may take minutes, and would look like a hang. The test harness would capture `eprintln`.
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{report}\n").as_bytes());
     let (shortest, difference) = shrink(limits, done, difference);
     let _ = writeln!(report, "shrunk to {} steps:", shortest.len());
     for step in shortest.iter().rev().take(SHOWN_STEPS_MAX).rev() {
