@@ -3,6 +3,8 @@
 //! An entry only names the user who made the request. Permissions are checked when the entry is applied, against the
 //! state at that time. So a request fails if its permission was revoked after it was proposed.
 
+use bytes::Bytes;
+
 use super::envelope::{self, Request};
 use super::omitted::Omitted;
 use super::{Applier, ApplyError, Reply, state};
@@ -70,18 +72,18 @@ impl Applier {
         }
         let mut keys = self.mvcc.reader(self.store.view()).keys_of_lease(lease);
         // Keys before `until` are known to be permitted. `passed` counts those stepped over so far.
-        let (mut until, mut passed) = (&b""[..], 0);
+        let (mut until, mut passed) = (Bytes::new(), 0);
         while let Some(key) = keys.next()? {
             self.lease_keys_checked.update(|count| count + 1);
-            if key < until {
+            if key < &until[..] {
                 passed += 1;
                 // A lease may have very many keys. A seek skips them, but costs more than a few steps.
                 if passed == PASSED_MAX {
-                    keys.go_to(until);
+                    keys.go_to(&until);
                 }
                 continue;
             }
-            match self.auth.permitted_until(who, right, key) {
+            match self.auth.permitted_at_least_until(who, right, key) {
                 Ok(Some(end)) => (until, passed) = (end, 0),
                 // The permitted range has no end, so it includes all remaining keys.
                 Ok(None) => break,

@@ -155,9 +155,9 @@ impl WaitingChanges {
         let writes = |key: &Bytes| auth.permits(who, Right::Write, key, b"").is_ok();
         let writes_all = |it: &Attached| match (&it.keys, &it.bounds) {
             (Some(keys), _) => keys.iter().all(writes),
-            (None, (first, last)) => auth
-                .permitted_until(who, Right::Write, first)
-                .is_ok_and(|end| end.is_none_or(|end| last < end)),
+            (None, (first, last)) => {
+                auth.permits(who, Right::Write, first, &[last, &b"\0"[..]].concat()).is_ok()
+            }
         };
         // A user's own put is denied unless it may write the key.
         let mut attached = self.attached.get(&lease.0).into_iter().flatten();

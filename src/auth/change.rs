@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::limits::RECORD_BYTES_MAX;
 use super::password;
+use super::permissions::ALL_KEYS;
 use super::{
     Auth, AuthError, ENABLED, Identity, NAME_BYTES_MAX, Order, REVISION, ROLE, ROOT, Record,
     Request, USER, User,
@@ -197,9 +198,9 @@ impl Auth {
             tracing::error!(user_name = request.name, "cannot delete 'root' user");
             return Err(AuthError::InvalidManagement);
         }
-        let user = self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
+        self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
         if self.is_enabled {
-            self.losses.note(&request.name, user.readable(), &Default::default());
+            self.losses.note(&request.name, &ALL_KEYS, &Default::default());
         }
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });
@@ -271,7 +272,9 @@ impl Auth {
             return Err(AuthError::RoleNotGranted);
         }
         user.stored.roles.retain(|granted| granted != role);
-        self.save_user(name);
+        let lost = self.merged.get(role).cloned().unwrap_or_default();
+        self.refresh(&[name], lost.readable());
+        self.record_user(name);
         self.commit();
         tracing::info!(user_name = name, revoked_role_name = role, "revoked a role from a user");
         Ok(())
@@ -327,7 +330,8 @@ impl Auth {
             }
             self.record_user(user);
         }
-        self.refresh(&holders);
+        let lost = self.merge_role(name);
+        self.refresh(&holders, &lost);
         self.commit();
         tracing::info!(role_name = name, "deleted a role");
         Ok(())
@@ -355,7 +359,7 @@ impl Auth {
     }
 
     fn save_user(&mut self, name: &str) {
-        self.refresh(&[name]);
+        self.refresh(&[name], &[]);
         self.record_user(name);
     }
 
@@ -371,10 +375,10 @@ impl Auth {
         self.records.push(Record { key, value: Some(role.encode_to_vec()) });
     }
 
-    /// Updates the merged permissions that each user of `role` caches.
+    /// Puts a change of `role` into effect for all its users.
     pub(super) fn refresh_holders(&mut self, role: &str) {
-        let holders = self.holders(role);
-        self.refresh(&holders);
+        let (holders, lost) = (self.holders(role), self.merge_role(role));
+        self.refresh(&holders, &lost);
     }
 
     /// Completes a change to users, roles or auth settings: increments the auth revision, and queues the new revision

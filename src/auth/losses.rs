@@ -8,7 +8,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 
-use super::permissions::{ALL_KEYS, Interval, Intervals, difference};
+use super::permissions::{ALL_KEYS, Interval};
+use super::rights::Rights;
 
 /// A loss of more ranges is noted as the ranges that are left, which needs no copy. A role can have thousands of both ranges and users.
 const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
@@ -30,7 +31,7 @@ struct Lost {
     /// Disjoint ranges by their start, each with its end and the number of its last loss.
     ranges: BTreeMap<Bytes, (Option<Bytes>, u64)>,
     /// Further losses: the number of each, and what the user could still read.
-    left: Vec<(u64, Intervals)>,
+    left: Vec<(u64, Rights)>,
 }
 
 impl Losses {
@@ -64,20 +65,21 @@ impl Losses {
         });
     }
 
-    /// Notes that `user`, who could read `before`, can now read `after`.
-    pub(super) fn note(&mut self, user: &str, before: &[Interval], after: &Intervals) {
-        if !before.iter().all(|(start, end)| after.contain(start, end.as_deref())) {
+    /// Notes that `user` now has the rights `after`, and may have lost keys in the sorted ranges `doubted`.
+    pub(super) fn note(&mut self, user: &str, doubted: &[Interval], after: &Rights) {
+        // Testing many ranges for each of many users would take longer than a needless check of the streams.
+        if doubted.len() > COPIED_RANGES_MAX || !doubted.iter().all(|it| after.may_read(it)) {
             let mut lost = self.take(user);
             self.count += 1;
-            lost.note(before, after, self.count);
+            lost.note(doubted, after, self.count);
             self.users.insert(user.to_owned(), lost);
         }
     }
 
-    /// Notes that authentication is enabled. `users` are all users, each with the ranges that it may read unless it is root.
+    /// Notes that authentication is enabled. `users` are all users, each with its rights unless it is root.
     pub(super) fn note_enabled<'u>(
         &mut self,
-        users: impl Iterator<Item = (&'u str, Option<&'u Intervals>)>,
+        users: impl Iterator<Item = (&'u str, Option<&'u Rights>)>,
     ) {
         let number = self.count + 1;
         let users = users.map(|(name, readable)| {
@@ -90,7 +92,7 @@ impl Losses {
 
     fn take(&mut self, user: &str) -> Lost {
         self.users.remove(user).unwrap_or_else(|| {
-            let all = self.has_enabled(0).then(|| (self.enabled, Intervals::default()));
+            let all = self.has_enabled(0).then(|| (self.enabled, Rights::default()));
             Lost { left: all.into_iter().collect(), ..Lost::default() }
         })
     }
@@ -100,20 +102,19 @@ impl Losses {
         let Some(Lost { ranges, left }) = self.users.get(user) else {
             return self.has_enabled(since);
         };
-        let (start, end) = range();
+        let range = range();
+        let (start, end) = &range;
         let below = ranges.range::<Bytes, _>((Unbounded, end.as_ref().map_or(Unbounded, Excluded)));
-        let mut overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, &start));
+        let mut overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, start));
         overlapping.any(|(_, (_, number))| *number > since)
-            || left
-                .iter()
-                .any(|(number, it)| *number > since && !it.contain(&start, end.as_deref()))
+            || left.iter().any(|(number, it)| *number > since && !it.may_read(&range))
     }
 }
 
 impl Lost {
-    fn note(&mut self, before: &[Interval], after: &Intervals, number: u64) {
+    fn note(&mut self, doubted: &[Interval], after: &Rights, number: u64) {
         let most = if self.left.len() < LEFT_MAX { COPIED_RANGES_MAX } else { usize::MAX };
-        match difference(before, after.as_slice(), most) {
+        match after.unreadable(doubted, most) {
             Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
             None => self.left.push((number, after.clone())),
         }
@@ -147,6 +148,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::auth::permissions::Permissions;
+    use crate::proto::authpb::Permission;
 
     /// The last key stands for all later ones.
     const KEYS: u8 = 6;
@@ -161,11 +164,20 @@ mod tests {
         keys.chunk_by(|a, b| a + 1 == *b).map(|it| range(it[0], it[it.len() - 1] + 1)).collect()
     }
 
+    /// One role for each of the ranges.
+    fn rights(bits: u8) -> Rights {
+        let role = |(key, end): Interval| {
+            let range_end = end.unwrap_or(Bytes::from_static(b"\0"));
+            Permissions::of([Permission { key, range_end, ..Default::default() }].iter())
+        };
+        ranges(bits).into_iter().map(role).collect()
+    }
+
     #[test]
     fn large_loss_copies_no_ranges() {
-        let (mut losses, readable) = (Losses::default(), Intervals::of(ranges(0b10101)));
+        let (mut losses, readable) = (Losses::default(), rights(0b10101));
         losses.note_enabled([("u", Some(&readable))].into_iter());
-        losses.note("u", readable.as_slice(), &Intervals::default());
+        losses.note("u", &ranges(0b10101), &Rights::default());
         assert!(losses.users["u"].ranges.is_empty());
     }
 
@@ -178,9 +190,9 @@ mod tests {
         ) {
             let (mut losses, mut counts) = (Losses::default(), vec![0]);
             for [(was_enabled, before), (is_enabled, after)] in states.array_windows() {
-                let [before, now] = [before, after].map(|it| Intervals::of(ranges(it.unwrap_or(0))));
+                let (before, now) = (ranges(before.unwrap_or(0)), rights(after.unwrap_or(0)));
                 match (was_enabled, is_enabled) {
-                    (true, true) => losses.note("u", before.as_slice(), &now),
+                    (true, true) => losses.note("u", &before, &now),
                     (false, true) => losses.note_enabled(after.map(|_| ("u", Some(&now))).into_iter()),
                     (_, false) => {}
                 }

@@ -27,10 +27,12 @@ pub(crate) mod losses;
 pub mod password;
 mod permissions;
 mod request;
+mod rights;
 mod size;
 mod tokens;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -42,6 +44,7 @@ pub use limits::NAME_BYTES_MAX;
 pub use permissions::Right;
 pub(crate) use permissions::is_valid;
 pub use request::{Kind, Request};
+use rights::{Rights, Unions};
 pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
@@ -74,28 +77,22 @@ pub const REVISION: &[u8] = b"revision";
 pub const USER: &[u8] = b"user/";
 pub const ROLE: &[u8] = b"role/";
 
-const UNSHARED_BYTES_MAX: usize = 2 << 10;
-
 /// Error for a stored auth record that is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damaged;
 
 struct User {
     stored: authpb::User,
-    permissions: Permissions,
-    /// Whether the user had the root role when `permissions` were computed.
-    was_root: bool,
+    rights: Rights,
+    /// Whether the user had the root role when `rights` were computed.
+    is_root: bool,
     /// The auth revision from which the user has existed. It is not stored.
     added: u64,
 }
 
 impl User {
     fn new(stored: authpb::User, added: u64) -> User {
-        User { stored, permissions: Permissions::default(), was_root: false, added }
-    }
-
-    fn readable(&self) -> &[Interval] {
-        if self.was_root { &ALL_KEYS } else { self.permissions.readable() }
+        User { stored, rights: Rights::default(), is_root: false, added }
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -112,6 +109,9 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, authpb::Role>,
+    /// The permissions of each role that are in effect.
+    merged: BTreeMap<String, Permissions>,
+    unions: Unions,
     pub tokens: Tokens,
     records: Vec<Record>,
     /// The users and permissions that changes have visited.
@@ -129,6 +129,8 @@ impl Default for Auth {
             revision: FIRST_REVISION,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
+            merged: BTreeMap::new(),
+            unions: Unions::default(),
             tokens: Tokens::default(),
             records: Vec::new(),
             visited: 0,
@@ -161,8 +163,10 @@ impl Auth {
     pub fn loaded(&mut self) {
         self.tokens.set_enabled(self.is_enabled);
         // Permissions are computed only now, because a user may be loaded before their roles.
-        let names: Vec<String> = self.users.keys().cloned().collect();
-        self.refresh(&names);
+        for role in Vec::from_iter(self.roles.keys().cloned()) {
+            self.merge_role(&role);
+        }
+        self.refresh(&Vec::from_iter(self.users.keys().cloned()), &[]);
     }
 
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
@@ -171,6 +175,10 @@ impl Auth {
         (self.tokens, self.losses) = (former.tokens, former.losses);
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         self.users.values_mut().for_each(|user| user.added = self.revision);
+        let is_kept = |(name, then): &(&String, &Permissions)| {
+            self.merged.get(*name).is_some_and(|now| now.readable() == then.readable())
+        };
+        let kept_roles = BTreeSet::from_iter(former.merged.iter().filter(is_kept).map(|it| it.0));
         for (name, then) in &former.users {
             let now = self.users.get_mut(name);
             let has_password =
@@ -182,10 +190,16 @@ impl Auth {
             // `root` cannot be deleted while authentication is enabled.
             let is_same = has_password || self.revision < former.revision + 3 || name == ROOT;
             let same = now.filter(|_| is_same);
-            if former.is_enabled && self.is_enabled && !same.as_ref().is_some_and(|it| it.was_root)
-            {
-                let readable = same.as_ref().map(|it| it.permissions.read().clone());
-                self.losses.note(name, then.readable(), &readable.unwrap_or_default());
+            let keeps_rights = |now: &&mut User| {
+                let roles = &then.stored.roles;
+                now.is_root
+                    || (!then.is_root
+                        && now.stored.roles == *roles
+                        && roles.iter().all(|it| kept_roles.contains(it)))
+            };
+            if former.is_enabled && self.is_enabled && !same.as_ref().is_some_and(keeps_rights) {
+                let rights = same.as_ref().map(|it| it.rights.clone());
+                self.losses.note(name, &ALL_KEYS, &rights.unwrap_or_default());
             }
             if let Some(same) = same {
                 same.added = then.added;
@@ -243,12 +257,10 @@ impl Auth {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), AuthError> {
-        match self.permissions_of(who)? {
-            Some(permissions) if !permissions.permit(right, key, range_end) => {
-                Err(AuthError::PermissionDenied)
-            }
-            _ => Ok(()),
-        }
+        let Some(rights) = self.rights_of(who)? else { return Ok(()) };
+        let by_union = || self.unions.get(&who.user, rights).permit(right, key, range_end);
+        let is_permitted = rights.try_permit(right, key, range_end).unwrap_or_else(by_union);
+        if is_permitted { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
     /// Whether `who` still exists, and is not a later user of its name.
@@ -277,7 +289,7 @@ impl Auth {
         let users = self
             .users
             .iter()
-            .map(|(name, user)| (name.as_str(), (!user.was_root).then(|| user.permissions.read())));
+            .map(|(name, user)| (name.as_str(), (!user.is_root).then_some(&user.rights)));
         self.losses.note_enabled(users);
     }
 
@@ -289,17 +301,32 @@ impl Auth {
         right: Right,
         key: &[u8],
     ) -> Result<Option<&[u8]>, AuthError> {
-        let Some(permissions) = self.permissions_of(who)? else { return Ok(None) };
-        permissions.permitted_until(right, key).ok_or(AuthError::PermissionDenied)
+        let Some(rights) = self.rights_of(who)? else { return Ok(None) };
+        rights.reach(right, key, None).ok_or(AuthError::PermissionDenied)
+    }
+
+    /// Like [`Auth::permitted_until`], but fast for any roles. Another role may continue the range.
+    pub(crate) fn permitted_at_least_until(
+        &self,
+        who: &Identity,
+        right: Right,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, AuthError> {
+        let Some(rights) = self.rights_of(who)? else { return Ok(None) };
+        let end = match rights.has_many_roles() {
+            true => self.unions.get(&who.user, rights).permitted_until(right, key).cloned(),
+            false => rights.longest(right, key).cloned(),
+        };
+        end.ok_or(AuthError::PermissionDenied)
     }
 
     /// Returns the sorted key ranges that `who` may read, or `None` for the root role and while auth is disabled.
-    pub(crate) fn readable(&self, who: &Identity) -> Result<Option<&[Interval]>, AuthError> {
-        Ok(self.permissions_of(who)?.map(Permissions::readable))
+    pub(crate) fn readable(&self, who: &Identity) -> Result<Option<Arc<[Interval]>>, AuthError> {
+        Ok(self.rights_of(who)?.map(|it| self.unions.get(&who.user, it).into_readable()))
     }
 
-    /// Returns the permissions of `who`, or `None` if everything is permitted (root role, or auth disabled).
-    fn permissions_of(&self, who: &Identity) -> Result<Option<&Permissions>, AuthError> {
+    /// Returns the rights of `who`, or `None` if everything is permitted (root role, or auth disabled).
+    fn rights_of(&self, who: &Identity) -> Result<Option<&Rights>, AuthError> {
         if !self.is_enabled {
             return Ok(None);
         }
@@ -312,8 +339,8 @@ impl Auth {
             return Err(AuthError::OldRevision);
         }
         match self.users.get(&who.user) {
-            Some(user) if user.has_role(ROOT) => Ok(None),
-            Some(user) => Ok(Some(&user.permissions)),
+            Some(user) if user.is_root => Ok(None),
+            Some(user) => Ok(Some(&user.rights)),
             None => Err(AuthError::PermissionDenied),
         }
     }
@@ -344,45 +371,31 @@ impl Auth {
         self.users.get(user).is_some_and(|user| user.has_role(role))
     }
 
-    /// Recomputes the cached permissions of users from their roles. Users with the same roles share them, because a role can
-    /// have thousands of both ranges and users. Such users must have had the same permissions before.
-    fn refresh(&mut self, names: &[impl AsRef<str>]) {
-        let mut known = BTreeMap::<Vec<String>, (Permissions, Vec<Interval>)>::new();
-        for name in names.iter().map(AsRef::as_ref) {
-            let Some(user) = self.users.get_mut(name) else { continue };
-            let is_root = user.has_role(ROOT);
-            let (permissions, lost) = known.entry(user.stored.roles.clone()).or_insert_with(|| {
-                // The root role can be granted without a record, so a role may be missing.
-                let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
-                let permissions = roles.flat_map(|role| &role.key_permission);
-                let permissions = Permissions::of(permissions.inspect(|_| self.visited += 1));
-                let lost = (self.is_enabled && !is_root)
-                    .then(|| difference(user.readable(), permissions.readable(), usize::MAX));
-                (permissions, lost.flatten().unwrap_or_default())
-            });
-            self.losses.note(name, lost, permissions.read());
-            (user.permissions, user.was_root) = (permissions.clone(), is_root);
-        }
-        if let [name] = names {
-            self.share_permissions(name.as_ref());
-        }
+    /// Merges the permissions of a role after its change or deletion. Returns the ranges that it may no longer read.
+    fn merge_role(&mut self, name: &str) -> Vec<Interval> {
+        let before = self.merged.remove(name).unwrap_or_default();
+        let Some(role) = self.roles.get(name) else { return before.readable().to_vec() };
+        let now = Permissions::of(role.key_permission.iter());
+        self.visited += role.key_permission.len() as u64;
+        let lost = difference(before.readable(), now.readable(), usize::MAX);
+        self.merged.insert(name.to_owned(), now);
+        lost.expect("there is no limit")
     }
 
-    /// Replaces the permissions of a user with the equal ones of another, if they are worth the search.
-    fn share_permissions(&mut self, name: &str) {
-        let Some(user) =
-            self.users.get(name).filter(|it| it.permissions.shared_bytes() > UNSHARED_BYTES_MAX)
-        else {
-            return;
-        };
-        let mut others = self.users.iter().inspect(|_| self.visited += 1).filter(|it| it.0 != name);
-        let twin = others.find(|(_, it)| {
-            it.stored.roles == user.stored.roles && it.permissions.equals(&user.permissions)
-        });
-        if let Some(shared) = twin.map(|(_, it)| it.permissions.clone())
-            && let Some(user) = self.users.get_mut(name)
-        {
-            user.permissions = shared;
+    /// Gives users the current permissions of their roles. One of these roles has lost the right to read `doubted`.
+    fn refresh(&mut self, names: &[impl AsRef<str>], doubted: &[Interval]) {
+        self.unions = Unions::default();
+        for name in names.iter().map(AsRef::as_ref) {
+            let Some(user) = self.users.get_mut(name) else { continue };
+            // The root role can be granted without a record, so a role may be missing.
+            let roles = user.stored.roles.iter().filter_map(|role| self.merged.get(role));
+            user.rights = roles.cloned().collect();
+            self.visited += user.stored.roles.len() as u64;
+            let doubted = if user.is_root { &ALL_KEYS } else { doubted };
+            user.is_root = user.has_role(ROOT);
+            if self.is_enabled && !user.is_root {
+                self.losses.note(name, doubted, &user.rights);
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A user's permissions, merged into sorted key intervals for fast lookup.
+//! Permissions, merged into sorted key intervals for fast lookup.
 //!
-//! A permission covers one key (empty end), `[key, end)`, or all keys from `key` on (the end is one zero byte). A user
-//! has the union of the permissions of all their roles, so a range may be covered by several together.
+//! A permission covers one key (empty end), `[key, end)`, or all keys from `key` on (the end is one zero byte). A range
+//! may be covered by several together.
 
 use std::sync::Arc;
 
@@ -56,8 +56,19 @@ impl Permissions {
 }
 
 impl Permissions {
-    pub(super) fn read(&self) -> &Intervals {
-        &self.read
+    pub(super) fn union(all: &[Permissions]) -> Permissions {
+        let of = |part: fn(&Permissions) -> &Intervals| {
+            Intervals::of(all.iter().flat_map(|it| part(it).0.iter().cloned()).collect())
+        };
+        Permissions { read: of(|it| &it.read), write: of(|it| &it.write) }
+    }
+
+    pub(super) fn intervals(&self) -> usize {
+        self.read.0.len() + self.write.0.len()
+    }
+
+    pub(super) fn into_readable(self) -> Arc<[Interval]> {
+        self.read.0
     }
 
     /// The sorted ranges that the user may read.
@@ -67,13 +78,12 @@ impl Permissions {
 
     /// Returns the end of the key range around `key` on which the user has `right`. Returns `Some(None)` if that range
     /// has no upper bound, and `None` if the user lacks the right on `key`.
-    pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<Option<&[u8]>> {
+    pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<&Option<Bytes>> {
         let intervals = match right {
             Right::Read => &self.read,
             Right::Write => &self.write,
         };
-        let (_, until) = intervals.around(key)?;
-        Some(until.as_deref())
+        intervals.around(key).map(|(_, until)| until)
     }
 }
 
@@ -104,23 +114,18 @@ pub(super) fn difference(
     removed: &[Interval],
     most: usize,
 ) -> Option<Vec<Interval>> {
-    // Skip what precedes `all`, which may be far shorter than `removed`.
-    let precedes = |(_, until): &Interval| {
-        until.as_ref().zip(all.first()).is_some_and(|(until, (start, _))| until <= start)
-    };
-    let (mut rest, mut removed) =
-        (Vec::new(), removed[removed.partition_point(precedes)..].iter().peekable());
+    let mut rest = Vec::new();
     'all: for (start, end) in all {
+        let precedes = |(_, until): &Interval| until.as_ref().is_some_and(|until| until <= start);
+        let mut removed = removed[removed.partition_point(precedes)..].iter();
         let mut start = start;
         let is_before_end = |key: &Bytes| end.as_ref().is_none_or(|end| key < end);
-        while let Some((from, until)) = removed.peek().filter(|(from, _)| is_before_end(from)) {
+        while let Some((from, until)) = removed.next().filter(|(from, _)| is_before_end(from)) {
             if start < from {
                 (rest.len() < most).then(|| rest.push((start.clone(), Some(from.clone()))))?;
             }
-            // It may cover later intervals too.
             let Some(until) = until.as_ref().filter(|it| is_before_end(it)) else { continue 'all };
-            start = start.max(until);
-            removed.next();
+            start = until;
         }
         (rest.len() < most).then(|| rest.push((start.clone(), end.clone())))?;
     }
@@ -129,11 +134,12 @@ pub(super) fn difference(
 
 /// The key ranges that a user may read, or may write. They are sorted, and neither overlap nor touch.
 #[derive(Clone, Default)]
-pub(super) struct Intervals(Arc<[Interval]>);
+struct Intervals(Arc<[Interval]>);
 
 impl Intervals {
-    pub(super) fn of(mut intervals: Vec<Interval>) -> Intervals {
-        intervals.sort_unstable();
+    fn of(mut intervals: Vec<Interval>) -> Intervals {
+        // A stable sort is fast for lists that are sorted in parts.
+        intervals.sort();
         let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
         for (start, end) in intervals {
             match merged.last_mut() {
@@ -158,12 +164,8 @@ impl Intervals {
         Intervals(merged.into())
     }
 
-    pub(super) fn as_slice(&self) -> &[Interval] {
-        &self.0
-    }
-
     /// Whether one interval covers all of `[start, end)`. For an empty range, only `start` is checked.
-    pub(super) fn contain(&self, start: &[u8], end: Option<&[u8]>) -> bool {
+    fn contain(&self, start: &[u8], end: Option<&[u8]>) -> bool {
         match (self.around(start), end) {
             (None, _) | (Some((_, Some(_))), None) => false,
             (Some((_, None)), _) => true,

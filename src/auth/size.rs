@@ -2,42 +2,45 @@
 
 use prost::Message;
 
-use super::permissions::{ALLOCATION_BYTES, Interval};
 use super::{Auth, Request};
-use crate::proto::authpb::Permission;
 
-/// The memory of a user or a role without its content, and that of a role's name within a user.
+/// The memory of a user or a role without its content, of each role of a user, and of each permission with its intervals.
 const RECORD_BYTES: usize = 256;
-const NAME_BYTES: usize = 48;
+const HOLDING_BYTES: usize = 96;
+const PERMISSION_BYTES: usize = 320;
 
 impl Auth {
     /// Estimates the memory of all users and roles. This visits each of them.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let roles = self.roles.iter().map(|(name, role)| {
-            name.len()
-                + role.encoded_len()
-                + role.key_permission.capacity() * size_of::<Permission>()
-        });
-        let users = self.users.iter().map(|(name, user)| {
-            let names = user.stored.roles.len() * NAME_BYTES;
-            name.len() + user.stored.encoded_len() + names + user.permissions.shared_bytes()
-        });
+        // Each record repeats its name, and the interval of a single key repeats that key.
+        let roles = self
+            .roles
+            .values()
+            .map(|it| 2 * it.encoded_len() + it.key_permission.len() * PERMISSION_BYTES);
+        let users = self
+            .users
+            .values()
+            .map(|it| 2 * it.stored.encoded_len() + it.stored.roles.len() * HOLDING_BYTES);
         roles.chain(users).map(|bytes| RECORD_BYTES + bytes).sum()
     }
 
-    /// The most memory that `request` adds, if it grants a permission on a new range. Each user of the role may get a copy.
-    pub(crate) fn added_bytes(&self, request: &Request) -> Option<usize> {
-        let Request::RoleGrantPermission(grant) = request else { return None };
-        let given = grant.perm.as_ref().filter(|it| !self.lists_range(&grant.name, it))?;
-        let copy = if given.range_end.is_empty() { given.key.len() + ALLOCATION_BYTES } else { 0 };
-        Some(self.count_holders(&grant.name) * (copy + 2 * size_of::<Interval>()))
+    /// Whether `request` grants a permission on a range that its role does not list yet.
+    pub(crate) fn adds_range(&self, request: &Request) -> bool {
+        match request {
+            Request::RoleGrantPermission(grant) => {
+                grant.perm.as_ref().is_some_and(|it| !self.lists_range(&grant.name, it))
+            }
+            _ => false,
+        }
     }
 
     /// The bytes that applying `request` encodes, and the most users and permissions that it visits.
     pub(crate) fn work(&self, request: &Request) -> (usize, usize) {
         let of_role = |name: &str, is_changed: bool| {
             let Some(role) = self.roles.get(name) else { return (0, 0) };
-            let visits = || self.users.len() + self.count_holders(name) * role.key_permission.len();
+            let holdings =
+                || self.users.values().map(|it| 1 + it.stored.roles.len()).sum::<usize>();
+            let visits = || holdings() + role.key_permission.len();
             (role.encoded_len(), if is_changed { visits() } else { 0 })
         };
         match request {
@@ -52,9 +55,5 @@ impl Auth {
             }
             _ => (0, 0),
         }
-    }
-
-    fn count_holders(&self, role: &str) -> usize {
-        self.users.values().filter(|it| it.has_role(role)).count()
     }
 }

@@ -374,12 +374,13 @@ fn corrupt_auth_records_fail_to_load() {
 }
 
 #[test]
-fn change_of_a_role_visits_its_ranges_once_for_all_users_with_the_same_roles() {
+fn change_of_a_role_visits_its_ranges_once_for_all_users() {
     let mut fixture = Fixture::enabled();
     fixture.do_all([add_role("other"), grant_permission("other", Type::Read, "k007", "")]);
     fixture.do_all((0..100).map(|it| grant_permission("r", Type::Read, &format!("k{it:03}"), "")));
     let names = Vec::from_iter((0..100).map(|it| format!("u{it}")));
     fixture.do_all(names.iter().flat_map(|it| [add_user(it, false), grant_role(it, "r")]));
+    fixture.do_all(names.iter().flat_map(|it| [add_role(it), grant_role(it, it)]));
     fixture.do_all([grant_role("u50", "other")]);
     let (visited, since) = (fixture.auth.visited(), fixture.auth.losses.count());
     fixture.do_all([revoke_permission("r", "k007", "")]);
@@ -394,24 +395,49 @@ fn change_of_a_role_visits_its_ranges_once_for_all_users_with_the_same_roles() {
 }
 
 #[test]
-fn users_that_get_or_lose_a_role_one_by_one_share_their_permissions() {
+fn range_that_only_several_roles_cover_follows_each_change_of_them() {
+    for others in [0, 3] {
+        let mut fixture = Fixture::enabled();
+        fixture.do_all([add_role("next"), grant_role("alice", "next")]);
+        fixture.do_all(
+            (0..others)
+                .map(|it| format!("o{it}"))
+                .flat_map(|it| [add_role(&it), grant_role("alice", &it)]),
+        );
+        let grant = || grant_permission("next", Type::Read, "c", "e");
+        for (change, is_permitted) in [
+            (grant(), true),
+            (revoke_permission("next", "c", "e"), false),
+            (grant(), true),
+            (revoke_role("alice", "next"), false),
+            (grant_role("alice", "next"), true),
+            (delete_role("next"), false),
+        ] {
+            let since = fixture.auth.losses.count();
+            fixture.do_all([change]);
+            let (auth, who) = (&fixture.auth, fixture.who("alice"));
+            assert_eq!(auth.permits(&who, Right::Read, b"a", b"e").is_ok(), is_permitted);
+            assert_eq!(auth.has_lost(&who, since, (b"a", b"e")), !is_permitted);
+            assert!(!auth.has_lost(&who, since, (b"a", b"c")));
+        }
+    }
+}
+
+#[test]
+fn snapshot_is_a_loss_only_for_the_users_whose_roles_have_changed() {
     let mut fixture = Fixture::enabled();
-    fixture.do_all([Request::Disable(Default::default()), add_role("empty")]);
-    fixture.do_all((0..100).map(|n| {
-        let perm = Some(authpb::Permission { key: format!("k{n}").into(), ..Default::default() });
-        Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
-            name: "r".to_owned(),
-            perm,
-        })
-    }));
-    let names = Vec::from_iter((0..100).map(|n| format!("u{n}")));
-    for name in &names {
-        fixture.do_all([add_user(name, true), grant_role(name, "r"), grant_role(name, "empty")]);
-    }
-    for name in &names[..50] {
-        let (name, role) = (name.clone(), "empty".to_owned());
-        fixture.do_all([Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role })]);
-    }
-    let (now, loaded) = (fixture.auth.memory_bytes(), fixture.reopened().memory_bytes());
-    assert!(now < 2 * loaded, "{now} and {loaded} bytes");
+    fixture.do_all([add_user("bob", false), add_role("b"), grant_role("bob", "b")]);
+    fixture.do_all([
+        grant_permission("b", Type::Read, "x", ""),
+        grant_permission("b", Type::Read, "y", ""),
+    ]);
+    let former = fixture.reopened();
+    fixture.do_all([revoke_permission("b", "y", "")]);
+    let mut arrived = fixture.reopened();
+    arrived.take_tokens(former);
+    assert!(!arrived.losses.concerns("alice"));
+    assert_eq!(
+        [b"x", b"y"].map(|key| arrived.has_lost(&fixture.who("bob"), 0, (key, b""))),
+        [false, true]
+    );
 }

@@ -236,8 +236,7 @@ impl Core {
         }
         // A request that will be denied adds nothing, and must cause no search.
         if self.admit_request(credentials, &request).is_ok() {
-            let added = self.node.applier.auth.added_bytes(&request);
-            if added.is_some_and(|bytes| !self.admits_auth(bytes)) {
+            if self.node.applier.auth.adds_range(&request) && !self.admits_auth() {
                 return error::TOO_MANY_REQUESTS.into();
             }
             // The first calls of a connection have no earlier ones to estimate their cost from.

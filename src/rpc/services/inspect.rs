@@ -95,7 +95,7 @@ impl Core {
         let request: UsageRequest = attempt!(decode(message));
         let who = attempt!(self.identity(credentials)).unwrap_or_default();
         let readable = attempt!(self.node.applier.auth.readable(&who).map_err(RpcError::from));
-        self.start_scan(caller, usage_steps(&request, readable))
+        self.start_scan(caller, usage_steps(&request, readable.as_deref()))
     }
 
     pub(crate) fn history(

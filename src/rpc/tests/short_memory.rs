@@ -6,7 +6,7 @@ use super::fixture::frame;
 use super::flood::{Flood, GRANT, PUT, RANGE, get, put};
 use super::greedy_streams::{WATCH, create};
 use crate::node::MemoryBudget;
-use crate::proto::authpb::{Permission, UserAddOptions};
+use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, LeaseGrantRequest, RangeRequest};
 use crate::proto::reflection::ServerReflectionRequest;
@@ -163,7 +163,7 @@ fn error_of(flood: &mut Flood, path: &str, request: &impl prost::Message) -> Str
 #[test]
 fn users_and_roles_stop_growing_while_they_take_much_of_a_full_heap() {
     let mut flood = with_heap(60);
-    let (name, key) = ("r".to_owned(), |n: usize| format!("{n:50000}").into());
+    let (name, key) = ("r".to_owned(), |n: usize| format!("{n:25000}").into());
     assert_eq!(
         error_of(&mut flood, "Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() }),
         ""
@@ -176,6 +176,16 @@ fn users_and_roles_stop_growing_while_they_take_much_of_a_full_heap() {
     assert_eq!((0..40).position(|n| grant(&mut flood, n) == TOO_MANY), Some(20));
     let user = pb::AuthUserAddRequest { name: "u".to_owned(), ..Default::default() };
     assert_eq!(error_of(&mut flood, "Auth/UserAdd", &user), TOO_MANY);
+    for (bytes, is_refused) in [(60, false), (600, true)] {
+        let change = pb::AuthUserChangePasswordRequest {
+            hashed_password: "a".repeat(bytes),
+            ..Default::default()
+        };
+        assert_eq!(
+            error_of(&mut flood, "Auth/UserChangePassword", &change) == TOO_MANY,
+            is_refused
+        );
+    }
     let revoke = pb::AuthRoleRevokePermissionRequest {
         role: name.clone(),
         key: key(0),
@@ -185,35 +195,6 @@ fn users_and_roles_stop_growing_while_they_take_much_of_a_full_heap() {
     assert_eq!([20, 21, 20].map(|n| grant(&mut flood, n)), ["", TOO_MANY, ""]);
     set_heap(&mut flood, 40);
     assert_eq!(grant(&mut flood, 21), "");
-}
-
-#[test]
-fn key_that_each_user_of_a_role_would_copy_counts_for_all_of_them() {
-    let mut flood = with_heap(10);
-    let add_role = |flood: &mut Flood, name: &str| {
-        error_of(flood, "Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.to_owned() })
-    };
-    add_role(&mut flood, "r");
-    for name in (0..100).map(|n| format!("u{n}")) {
-        add_role(&mut flood, &name);
-        let options = Some(UserAddOptions { no_password: true });
-        error_of(
-            &mut flood,
-            "Auth/UserAdd",
-            &pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() },
-        );
-        for role in ["r".to_owned(), name.clone()] {
-            let request = pb::AuthUserGrantRoleRequest { user: name.clone(), role };
-            assert_eq!(error_of(&mut flood, "Auth/UserGrantRole", &request), "");
-        }
-    }
-    for (bytes, error) in [(50_000, TOO_MANY), (20_000, "")] {
-        let perm = Some(Permission { key: vec![1; bytes].into(), ..Default::default() });
-        let request = pb::AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm };
-        assert_eq!(error_of(&mut flood, "Auth/RoleGrantPermission", &request), error);
-    }
-    set_heap(&mut flood, 60);
-    assert_eq!(add_role(&mut flood, "other"), TOO_MANY);
 }
 
 #[test]

@@ -76,25 +76,24 @@ impl Core {
             Method::LeaseGrant => {
                 connections.get(caller.connection).is_none_or(|it| self.admits_lease(it))
             }
-            Method::UserAdd | Method::UserGrantRole | Method::RoleAdd => self.admits_auth(0),
+            Method::UserAdd | Method::UserGrantRole | Method::RoleAdd => self.admits_auth(),
             // A client may supply a hash of any length.
-            Method::UserChangePassword if bytes > PASSWORD_CHANGE_BYTES => self.admits_auth(0),
+            Method::UserChangePassword if bytes > PASSWORD_CHANGE_BYTES => self.admits_auth(),
             _ => true,
         }
     }
 
-    /// Whether users and roles may grow. One request may add far more than its size: `bytes`.
-    pub(crate) fn admits_auth(&mut self, bytes: usize) -> bool {
-        let budget = self.budget();
-        let grown = MemoryBudget { used_bytes: budget.used_bytes + bytes as u64, ..budget };
-        if grown.admits(usize::MAX, false) {
+    /// Whether users and roles may grow.
+    pub(crate) fn admits_auth(&mut self) -> bool {
+        // Counting them is needless while the heap has room.
+        if self.budget().admits(usize::MAX, false) {
             return true;
         }
         let auth = &self.node.applier.auth;
         if self.auth.memory.0 != auth.revision() {
             self.auth.memory = (auth.revision(), auth.memory_bytes());
         }
-        self.admits_within(grown, "users and roles", self.auth.memory.1 + bytes, false)
+        self.admits("users and roles", self.auth.memory.1, false)
     }
 
     pub(crate) fn admits_lease(&mut self, connection: &mut Connection) -> bool {
@@ -128,18 +127,7 @@ impl Core {
 
     #[inline]
     fn admits(&mut self, kind: &str, total_bytes: usize, is_modest: bool) -> bool {
-        self.admits_within(self.budget(), kind, total_bytes, is_modest)
-    }
-
-    #[inline]
-    fn admits_within(
-        &mut self,
-        budget: MemoryBudget,
-        kind: &str,
-        total_bytes: usize,
-        is_modest: bool,
-    ) -> bool {
-        let is_admitted = budget.admits(total_bytes, is_modest);
+        let is_admitted = self.budget().admits(total_bytes, is_modest);
         if !is_admitted && self.now_ms >= self.next_memory_warning_ms {
             self.next_memory_warning_ms = self.now_ms + WARNING_INTERVAL_MS;
             tracing::warn!(
