@@ -1,8 +1,13 @@
 //! A grant replaces the permission on its range, whichever member proposes it and whatever the log still holds.
 
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
 use super::cluster::{Net, member, newcomer};
 use super::*;
-use crate::auth::Kind;
+use crate::apply::envelope;
+use crate::auth::{self, Auth, Kind, Order};
 use crate::membership::{Change, Member};
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
@@ -226,14 +231,100 @@ fn snapshot_waits_briefly_for_the_second_entry_of_a_grant() {
     }
 }
 
-#[test]
-fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
-    let mut net = with_role();
-    let (leader, last) = (net.leader(), fill_role(&mut net, &KEYS[1..]));
+fn add_unknown_voter(net: &mut Net) {
+    let leader = net.leader();
     net.run(5_000);
     net.change(leader, Change::Add(newcomer(4, false))).unwrap();
     // After a restart, this is all that the leader knows of an etcd member.
     net.node(leader).note_status(NodeId(4), None);
+}
+
+/// Applies `entries` to a role with `first`, with each grant in one `order`. Returns its permissions.
+fn replayed(first: &[Permission], entries: &[bytes::Bytes], order: Order) -> Vec<Permission> {
+    let (mut auth, name) = (Auth::default(), "r".to_owned());
+    auth.apply(&auth::Request::RoleAdd(pb::AuthRoleAddRequest { name: name.clone() }), 1, 0)
+        .unwrap();
+    for given in first {
+        let grant =
+            pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(given.clone()) };
+        auth.grant_permission(&grant, Order::Stable).unwrap();
+    }
+    for entry in entries.iter().filter_map(|it| envelope::unwrap(it.clone()).ok()) {
+        let envelope::Request::Auth(request) = entry.request else { continue };
+        match *request {
+            auth::Request::RoleGrantPermission(grant) => {
+                auth.grant_permission(&grant, order).unwrap()
+            }
+            other => _ = auth.apply(&other, 1, 0),
+        }
+    }
+    let body = auth.apply(&auth::Request::RoleGet(pb::AuthRoleGetRequest { role: name }), 1, 0);
+    pb::AuthRoleGetResponse::decode(&body.unwrap()[..]).unwrap().perm
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// etcd sorts each grant in its own order, and 0.3.0 sorts each one stably.
+    #[test]
+    fn every_kind_of_member_gets_the_same_role_from_the_entries_beside_an_unknown_voter(
+        len in prop::sample::select(vec![10, 12, 14, 20, 48, 51]),
+        // The action, the key, its range end, and the steps until the next action.
+        actions in prop::collection::vec((0..8, 0..60_usize, any::<bool>(), 0..12_usize), 1..40),
+    ) {
+        let key = |at: usize| char::from(b'0' + at as u8).to_string();
+        let mut net = with_role();
+        let leader = net.leader();
+        let first = (0..len - 1).map(|at| (at, "")).chain([(5, "~")]);
+        let first = Vec::from_iter(first.map(|(at, end)| permission(Type::Read, &key(at), end)));
+        for given in &first {
+            propose(&mut net, leader, given);
+            net.run(50);
+        }
+        add_unknown_voter(&mut net);
+        let mut log = BTreeMap::new();
+        let mut run = |net: &mut Net, steps: usize| {
+            for step in 0..=steps {
+                for id in 1..=3 {
+                    net.node(id).note_status(NodeId(4), None);
+                    let entries = net.node(id).raft().unapplied();
+                    log.extend(entries.map(|it| ((it.index, it.term), it.data.clone())));
+                }
+                if step < steps {
+                    net.step();
+                }
+            }
+        };
+        for (action, at, has_end, steps) in actions {
+            let (leader, at) = (net.find_leader().unwrap_or(1), at % (len + 2));
+            let given = permission(Type::Write, &key(at), if has_end { "~" } else { "" });
+            match action {
+                0 => _ = net.node(leader).transfer_leadership(NodeId(leader % 3 + 1)),
+                1 | 2 => {
+                    let Permission { key, range_end, .. } = given;
+                    let revoke = pb::AuthRoleRevokePermissionRequest { role: "r".to_owned(), key, range_end };
+                    net.node(leader).propose_for(None, Kind::RoleRevokePermission as u32, &revoke.encode_to_vec()).unwrap();
+                }
+                _ => propose(&mut net, at as u64 % 3 + 1, &given),
+            }
+            run(&mut net, steps);
+        }
+        // The waiting grants have been appended or have timed out by then.
+        run(&mut net, 1_500);
+        // The entry of the latest term replaces the others at its index.
+        let entries = BTreeMap::from_iter(log.into_iter().map(|((index, _), data)| (index, data)));
+        let (entries, leader) = (Vec::from_iter(entries.into_values()), net.leader());
+        let found = listed(&mut net, leader);
+        prop_assert_eq!(&replayed(&first, &entries, Order::Stable), &found);
+        prop_assert_eq!(&replayed(&first, &entries, Order::Etcd), &found);
+    }
+}
+
+#[test]
+fn grant_whose_order_matters_waits_while_a_voter_may_run_etcd() {
+    let mut net = with_role();
+    let (leader, last) = (net.leader(), fill_role(&mut net, &KEYS[1..]));
+    add_unknown_voter(&mut net);
     for (given, len) in [(&permission(Type::Read, "a", ""), 12), (&last, 12)] {
         propose(&mut net, leader, given);
         net.run(500);
@@ -256,9 +347,7 @@ fn grant_passes_an_unknown_voter_if_both_orders_give_the_same_list() {
         let mut net = with_role();
         let leader = net.leader();
         fill_role(&mut net, keys);
-        net.run(5_000);
-        net.change(leader, Change::Add(newcomer(4, false))).unwrap();
-        net.node(leader).note_status(NodeId(4), None);
+        add_unknown_voter(&mut net);
         let given = permission(Type::Write, key, end);
         propose(&mut net, leader, &given);
         assert_eq!(net.node(leader).grants_that_differ_in_etcd().count(), 0);
@@ -278,9 +367,7 @@ fn concurrent_grants_pass_an_unknown_voter_unless_their_order_may_matter() {
         let mut net = with_role();
         let leader = net.leader();
         fill_role(&mut net, keys);
-        net.run(5_000);
-        net.change(leader, Change::Add(newcomer(4, false))).unwrap();
-        net.node(leader).note_status(NodeId(4), None);
+        add_unknown_voter(&mut net);
         let other = pb::AuthRoleDeleteRequest { role: "other".to_owned() }.encode_to_vec();
         net.node(leader).propose_for(None, Kind::RoleDelete as u32, &other).unwrap();
         let is_appended = |(at, key): &(usize, char)| {
@@ -321,9 +408,7 @@ fn grant_whose_order_matters_waits_behind_an_unapplied_revocation() {
     let mut net = with_role();
     let leader = net.leader();
     fill_role(&mut net, &format!("{KEYS}h"));
-    net.run(5_000);
-    net.change(leader, Change::Add(newcomer(4, false))).unwrap();
-    net.node(leader).note_status(NodeId(4), None);
+    add_unknown_voter(&mut net);
     let (role, key, range_end) = ("r".to_owned(), "h".into(), "~12".into());
     let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end }.encode_to_vec();
     net.node(leader).propose_for(None, Kind::RoleRevokePermission as u32, &revoke).unwrap();
