@@ -359,7 +359,7 @@ impl Auth {
     }
 
     fn save_user(&mut self, name: &str) {
-        self.refresh(&[name], &[]);
+        self.refresh(&[name], &Default::default());
         self.record_user(name);
     }
 

@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::permissions::{ALL_KEYS, Interval};
-use super::rights::Rights;
+use super::permissions::{ALL_KEYS, Interval, Right};
+use super::rights::{Rights, Unions};
 
-/// A loss of more ranges is noted as the ranges that are left, which needs no copy. A role can have thousands of both ranges and users.
+/// A loss of more ranges is noted as the rights that are left, which needs no copy. A role can have thousands of both ranges and users.
 const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
 /// Each check visits all such losses of its user, so further ones are copied.
 const LEFT_MAX: usize = if cfg!(test) { 2 } else { 8 };
@@ -30,8 +31,22 @@ pub(crate) struct Losses {
 struct Lost {
     /// Disjoint ranges by their start, each with its end and the number of its last loss.
     ranges: BTreeMap<Bytes, (Option<Bytes>, u64)>,
-    /// Further losses: the number of each, and what the user could still read.
-    left: Vec<(u64, Rights)>,
+    left: Vec<Left>,
+}
+
+/// A loss whose ranges were not copied: those keys in `doubted` that `rights` do not cover.
+struct Left {
+    number: u64,
+    doubted: Arc<[Interval]>,
+    rights: Arc<Rights>,
+}
+
+impl Left {
+    fn has_lost(&self, unions: &Unions, (start, end): &Interval) -> bool {
+        let first = self.doubted.partition_point(|(_, end)| !ends_after(end, start));
+        self.doubted.get(first).is_some_and(|(from, _)| ends_after(end, from))
+            && !self.rights.cover(unions, Right::Read, start, end.as_deref())
+    }
 }
 
 impl Losses {
@@ -60,15 +75,15 @@ impl Losses {
         let keeps_names = self.has_enabled(0);
         self.users.retain(|_, Lost { ranges, left }| {
             ranges.retain(|_, (_, number)| *number > checked);
-            left.retain(|(number, _)| *number > checked);
+            left.retain(|it| it.number > checked);
             keeps_names || !ranges.is_empty() || !left.is_empty()
         });
     }
 
     /// Notes that `user` now has the rights `after`, and may have lost keys in the sorted ranges `doubted`.
-    pub(super) fn note(&mut self, user: &str, doubted: &[Interval], after: &Rights) {
+    pub(super) fn note(&mut self, user: &str, doubted: &Arc<[Interval]>, after: &Arc<Rights>) {
         // Testing many ranges for each of many users would take longer than a needless check of the streams.
-        if doubted.len() > COPIED_RANGES_MAX || !doubted.iter().all(|it| after.may_read(it)) {
+        if after.unreadable(doubted, COPIED_RANGES_MAX).is_none_or(|it| !it.is_empty()) {
             let mut lost = self.take(user);
             self.count += 1;
             lost.note(doubted, after, self.count);
@@ -79,7 +94,7 @@ impl Losses {
     /// Notes that authentication is enabled. `users` are all users, each with its rights unless it is root.
     pub(super) fn note_enabled<'u>(
         &mut self,
-        users: impl Iterator<Item = (&'u str, Option<&'u Rights>)>,
+        users: impl Iterator<Item = (&'u str, Option<&'u Arc<Rights>>)>,
     ) {
         let number = self.count + 1;
         let users = users.map(|(name, readable)| {
@@ -92,13 +107,23 @@ impl Losses {
 
     fn take(&mut self, user: &str) -> Lost {
         self.users.remove(user).unwrap_or_else(|| {
-            let all = self.has_enabled(0).then(|| (self.enabled, Rights::default()));
+            let all = self.has_enabled(0).then(|| Left {
+                number: self.enabled,
+                doubted: ALL_KEYS.clone(),
+                rights: Arc::default(),
+            });
             Lost { left: all.into_iter().collect(), ..Lost::default() }
         })
     }
 
     /// Whether `user` has an unchecked loss of a key in `range` that follows the first `since` losses.
-    pub(super) fn has_lost(&self, user: &str, range: impl Fn() -> Interval, since: u64) -> bool {
+    pub(super) fn has_lost(
+        &self,
+        unions: &Unions,
+        user: &str,
+        range: impl Fn() -> Interval,
+        since: u64,
+    ) -> bool {
         let Some(Lost { ranges, left }) = self.users.get(user) else {
             return self.has_enabled(since);
         };
@@ -107,16 +132,18 @@ impl Losses {
         let below = ranges.range::<Bytes, _>((Unbounded, end.as_ref().map_or(Unbounded, Excluded)));
         let mut overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, start));
         overlapping.any(|(_, (_, number))| *number > since)
-            || left.iter().any(|(number, it)| *number > since && !it.may_read(&range))
+            || left.iter().any(|it| it.number > since && it.has_lost(unions, &range))
     }
 }
 
 impl Lost {
-    fn note(&mut self, doubted: &[Interval], after: &Rights, number: u64) {
+    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, number: u64) {
         let most = if self.left.len() < LEFT_MAX { COPIED_RANGES_MAX } else { usize::MAX };
         match after.unreadable(doubted, most) {
             Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
-            None => self.left.push((number, after.clone())),
+            None => {
+                self.left.push(Left { number, doubted: doubted.clone(), rights: after.clone() })
+            }
         }
     }
 
@@ -165,19 +192,19 @@ mod tests {
     }
 
     /// One role for each of the ranges.
-    fn rights(bits: u8) -> Rights {
+    fn rights(bits: u8) -> Arc<Rights> {
         let role = |(key, end): Interval| {
             let range_end = end.unwrap_or(Bytes::from_static(b"\0"));
             Permissions::of([Permission { key, range_end, ..Default::default() }].iter())
         };
-        ranges(bits).into_iter().map(role).collect()
+        Arc::new(ranges(bits).into_iter().map(role).collect())
     }
 
     #[test]
     fn large_loss_copies_no_ranges() {
         let (mut losses, readable) = (Losses::default(), rights(0b10101));
         losses.note_enabled([("u", Some(&readable))].into_iter());
-        losses.note("u", &ranges(0b10101), &Rights::default());
+        losses.note("u", &ranges(0b10101).into(), &Arc::default());
         assert!(losses.users["u"].ranges.is_empty());
     }
 
@@ -192,7 +219,7 @@ mod tests {
             for [(was_enabled, before), (is_enabled, after)] in states.array_windows() {
                 let (before, now) = (ranges(before.unwrap_or(0)), rights(after.unwrap_or(0)));
                 match (was_enabled, is_enabled) {
-                    (true, true) => losses.note("u", &before, &now),
+                    (true, true) => losses.note("u", &before.into(), &now),
                     (false, true) => losses.note_enabled(after.map(|_| ("u", Some(&now))).into_iter()),
                     (_, false) => {}
                 }
@@ -207,7 +234,7 @@ mod tests {
                 // A stream begins with its permission, and has survived the check.
                 let is_open = |began: &usize| states[*began..=checked.max(*began)].iter().all(reads);
                 for began in (0..states.len()).filter(is_open) {
-                    let has_lost = losses.has_lost("u", || range(from, to), counts[began]);
+                    let has_lost = losses.has_lost(&Unions::default(), "u", || range(from, to), counts[began]);
                     prop_assert_eq!(has_lost, !states[began..].iter().all(reads));
                     prop_assert!(!has_lost || (losses.has_unchecked() && losses.concerns("u")));
                 }

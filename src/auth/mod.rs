@@ -49,7 +49,7 @@ pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
 use losses::Losses;
-use permissions::{ALL_KEYS, Interval, Permissions, difference};
+use permissions::{ALL_KEYS, Interval, Permissions, checked_end, difference};
 
 /// The name of the root user and of the root role, which has all permissions.
 pub const ROOT: &str = "root";
@@ -83,7 +83,7 @@ pub struct Damaged;
 
 struct User {
     stored: authpb::User,
-    rights: Rights,
+    rights: Arc<Rights>,
     /// Whether the user had the root role when `rights` were computed.
     is_root: bool,
     /// The auth revision from which the user has existed. It is not stored.
@@ -92,7 +92,7 @@ struct User {
 
 impl User {
     fn new(stored: authpb::User, added: u64) -> User {
-        User { stored, rights: Rights::default(), is_root: false, added }
+        User { stored, rights: Arc::default(), is_root: false, added }
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -166,7 +166,7 @@ impl Auth {
         for role in Vec::from_iter(self.roles.keys().cloned()) {
             self.merge_role(&role);
         }
-        self.refresh(&Vec::from_iter(self.users.keys().cloned()), &[]);
+        self.refresh(&Vec::from_iter(self.users.keys().cloned()), &Arc::default());
     }
 
     /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
@@ -224,6 +224,11 @@ impl Auth {
         std::mem::take(&mut self.records)
     }
 
+    /// The steps that slow checks of permissions have taken so far. Each takes about 25 ns.
+    pub(crate) fn check_steps(&self) -> usize {
+        self.unions.steps()
+    }
+
     pub(crate) fn visited(&self) -> u64 {
         self.visited
     }
@@ -258,8 +263,7 @@ impl Auth {
         range_end: &[u8],
     ) -> Result<(), AuthError> {
         let Some(rights) = self.rights_of(who)? else { return Ok(()) };
-        let by_union = || self.unions.get(&who.user, rights).permit(right, key, range_end);
-        let is_permitted = rights.try_permit(right, key, range_end).unwrap_or_else(by_union);
+        let is_permitted = rights.cover(&self.unions, right, key, checked_end(key, range_end));
         if is_permitted { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
@@ -281,7 +285,7 @@ impl Auth {
             permissions::interval(Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end))
         };
         (self.losses.has_enabled(since) && is_replaced())
-            || self.losses.has_lost(&who.user, range, since)
+            || self.losses.has_lost(&self.unions, &who.user, range, since)
     }
 
     fn note_enabled(&mut self) {
@@ -302,7 +306,7 @@ impl Auth {
         key: &[u8],
     ) -> Result<Option<&[u8]>, AuthError> {
         let Some(rights) = self.rights_of(who)? else { return Ok(None) };
-        rights.reach(right, key, None).ok_or(AuthError::PermissionDenied)
+        rights.permitted_until(right, key).ok_or(AuthError::PermissionDenied)
     }
 
     /// Like [`Auth::permitted_until`], but fast for any roles. Another role may continue the range.
@@ -313,16 +317,15 @@ impl Auth {
         key: &[u8],
     ) -> Result<Option<Bytes>, AuthError> {
         let Some(rights) = self.rights_of(who)? else { return Ok(None) };
-        let end = match rights.has_many_roles() {
-            true => self.unions.get(&who.user, rights).permitted_until(right, key).cloned(),
-            false => rights.longest(right, key).cloned(),
-        };
+        let end = rights.reach(&self.unions, right, (key, Some(key)), |it| {
+            Some(it?.map(Bytes::copy_from_slice))
+        });
         end.ok_or(AuthError::PermissionDenied)
     }
 
     /// Returns the sorted key ranges that `who` may read, or `None` for the root role and while auth is disabled.
     pub(crate) fn readable(&self, who: &Identity) -> Result<Option<Arc<[Interval]>>, AuthError> {
-        Ok(self.rights_of(who)?.map(|it| self.unions.get(&who.user, it).into_readable()))
+        Ok(self.rights_of(who)?.map(|it| it.union(&self.unions).readable().clone()))
     }
 
     /// Returns the rights of `who`, or `None` if everything is permitted (root role, or auth disabled).
@@ -372,26 +375,28 @@ impl Auth {
     }
 
     /// Merges the permissions of a role after its change or deletion. Returns the ranges that it may no longer read.
-    fn merge_role(&mut self, name: &str) -> Vec<Interval> {
+    fn merge_role(&mut self, name: &str) -> Arc<[Interval]> {
         let before = self.merged.remove(name).unwrap_or_default();
-        let Some(role) = self.roles.get(name) else { return before.readable().to_vec() };
+        let Some(role) = self.roles.get(name) else { return before.readable().clone() };
         let now = Permissions::of(role.key_permission.iter());
         self.visited += role.key_permission.len() as u64;
         let lost = difference(before.readable(), now.readable(), usize::MAX);
         self.merged.insert(name.to_owned(), now);
-        lost.expect("there is no limit")
+        lost.expect("there is no limit").into()
     }
 
     /// Gives users the current permissions of their roles. One of these roles has lost the right to read `doubted`.
-    fn refresh(&mut self, names: &[impl AsRef<str>], doubted: &[Interval]) {
-        self.unions = Unions::default();
+    fn refresh(&mut self, names: &[impl AsRef<str>], doubted: &Arc<[Interval]>) {
+        // Users with the same roles also share a union of them.
+        let mut known = BTreeMap::<Vec<String>, Arc<Rights>>::new();
         for name in names.iter().map(AsRef::as_ref) {
             let Some(user) = self.users.get_mut(name) else { continue };
             // The root role can be granted without a record, so a role may be missing.
             let roles = user.stored.roles.iter().filter_map(|role| self.merged.get(role));
-            user.rights = roles.cloned().collect();
+            let new = || Arc::new(roles.cloned().collect());
+            user.rights = known.entry(user.stored.roles.clone()).or_insert_with(new).clone();
             self.visited += user.stored.roles.len() as u64;
-            let doubted = if user.is_root { &ALL_KEYS } else { doubted };
+            let doubted = if user.is_root { &*ALL_KEYS } else { doubted };
             user.is_root = user.has_role(ROOT);
             if self.is_enabled && !user.is_root {
                 self.losses.note(name, doubted, &user.rights);

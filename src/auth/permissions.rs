@@ -3,7 +3,7 @@
 //! A permission covers one key (empty end), `[key, end)`, or all keys from `key` on (the end is one zero byte). A range
 //! may be covered by several together.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
@@ -41,21 +41,15 @@ impl Permissions {
         Permissions { read: Intervals::of(read), write: Intervals::of(write) }
     }
 
+    #[cfg(test)]
     pub fn permit(&self, right: Right, key: &[u8], range_end: &[u8]) -> bool {
-        let intervals = match right {
-            Right::Read => &self.read,
-            Right::Write => &self.write,
-        };
-        match range_end {
-            // A single key is passed as an empty range, which checks only its start and needs no allocation.
-            b"" => intervals.contain(key, Some(key)),
-            b"\0" => intervals.contain(key, None),
-            end => intervals.contain(key, Some(end)),
+        match (self.permitted_until(right, key), range_end) {
+            (None, _) | (Some(Some(_)), b"\0") => false,
+            (Some(None), _) => true,
+            (Some(Some(until)), end) => end <= until,
         }
     }
-}
 
-impl Permissions {
     pub(super) fn union(all: &[Permissions]) -> Permissions {
         let of = |part: fn(&Permissions) -> &Intervals| {
             Intervals::of(all.iter().flat_map(|it| part(it).0.iter().cloned()).collect())
@@ -67,23 +61,19 @@ impl Permissions {
         self.read.0.len() + self.write.0.len()
     }
 
-    pub(super) fn into_readable(self) -> Arc<[Interval]> {
-        self.read.0
-    }
-
     /// The sorted ranges that the user may read.
-    pub(super) fn readable(&self) -> &[Interval] {
+    pub(super) fn readable(&self) -> &Arc<[Interval]> {
         &self.read.0
     }
 
     /// Returns the end of the key range around `key` on which the user has `right`. Returns `Some(None)` if that range
     /// has no upper bound, and `None` if the user lacks the right on `key`.
-    pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<&Option<Bytes>> {
+    pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<Option<&[u8]>> {
         let intervals = match right {
             Right::Read => &self.read,
             Right::Write => &self.write,
         };
-        intervals.around(key).map(|(_, until)| until)
+        intervals.around(key).map(|(_, until)| until.as_deref())
     }
 }
 
@@ -92,10 +82,20 @@ pub fn is_valid(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || key < range_end || range_end == b"\0")
 }
 
+/// The end up to which a check of a request's range must find permitted keys. A single key needs only its start.
+pub(super) fn checked_end<'a>(key: &'a [u8], range_end: &'a [u8]) -> Option<&'a [u8]> {
+    match range_end {
+        b"" => Some(key),
+        b"\0" => None,
+        end => Some(end),
+    }
+}
+
 /// A key range: inclusive start and exclusive end. An end of `None` means unbounded.
 pub(super) type Interval = (Bytes, Option<Bytes>);
 
-pub(super) static ALL_KEYS: [Interval; 1] = [(Bytes::new(), None)];
+pub(super) static ALL_KEYS: LazyLock<Arc<[Interval]>> =
+    LazyLock::new(|| [(Bytes::new(), None)].into());
 
 /// The interval of a key and a range end, as in requests.
 pub(super) fn interval(key: Bytes, range_end: Bytes) -> Interval {
@@ -162,15 +162,6 @@ impl Intervals {
             }
         }
         Intervals(merged.into())
-    }
-
-    /// Whether one interval covers all of `[start, end)`. For an empty range, only `start` is checked.
-    fn contain(&self, start: &[u8], end: Option<&[u8]>) -> bool {
-        match (self.around(start), end) {
-            (None, _) | (Some((_, Some(_))), None) => false,
-            (Some((_, None)), _) => true,
-            (Some((_, Some(until))), Some(end)) => end <= until.as_ref(),
-        }
     }
 
     /// Returns the interval that contains `key`.

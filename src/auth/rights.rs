@@ -1,101 +1,158 @@
 //! A user's rights, which are the union of the permissions of its roles.
 //!
-//! Users share the merged permissions of each role, because a role can have thousands of both ranges and users. Nearly all
-//! checks need only one role. The others merge all roles of their user, and [`Unions`] keeps the result for a while.
+//! Users share the merged permissions of each role, because a role can have thousands of both ranges and users. So a check
+//! searches the roles, in one *step* for each role and each range that it passes. That is slow for many roles, or for a range
+//! that is joined from many. Once such checks have taken as long as merging the roles would, they are merged. So checks take at
+//! most about twice as long as the better of both ways, however few of these unions [`Unions`] can keep.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-
-use bytes::Bytes;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::permissions::{Interval, Permissions, Right, difference};
 
-/// A check tries at most this many roles one by one.
-const TRIED_ROLES_MAX: usize = if cfg!(test) { 2 } else { 16 };
-/// The most intervals that [`Unions`] keeps, unless one user has more. They take 8 MiB.
+/// A check with at most this many steps never leads to a union.
+const FREE_STEPS: usize = if cfg!(test) { 2 } else { 32 };
+/// Merging an interval takes about as long as this many steps.
+const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
+/// The most intervals that [`Unions`] keeps, unless one union has more. They take 8 MiB.
 const KEPT_INTERVALS_MAX: usize = if cfg!(test) { 64 } else { 128 << 10 };
+/// The memory of a union without its intervals, in their size.
+const UNION_INTERVALS: usize = 2;
 
-#[derive(Clone, Default)]
-pub(super) struct Rights(Arc<[Permissions]>);
+/// `None` if a key is not permitted. Otherwise the end of the permitted range, or `Some(None)` if that has none.
+pub(super) type Reach<'a> = Option<Option<&'a [u8]>>;
+
+/// The locks here only keep [`super::Auth`] `Sync`.
+#[derive(Default)]
+pub(super) struct Rights {
+    roles: Vec<Permissions>,
+    /// The steps of merging `roles`.
+    merge_steps: usize,
+    /// The steps of the checks since the last union, and that union while it is kept.
+    state: Mutex<(usize, Weak<Permissions>)>,
+}
+
+/// A search has used up its steps.
+struct Exhausted;
 
 impl FromIterator<Permissions> for Rights {
     fn from_iter<I: IntoIterator<Item = Permissions>>(roles: I) -> Rights {
-        Rights(roles.into_iter().collect())
+        let roles = Vec::from_iter(roles);
+        let merge_steps = roles.iter().map(|it| 1 + MERGE_STEPS * it.intervals()).sum();
+        Rights { roles, merge_steps, state: Mutex::default() }
     }
 }
 
 impl Rights {
-    /// Like [`Permissions::permit`]. Returns `None` if that needs the union of the roles.
+    /// Whether the roles cover `[start, end)`. For an empty range, only `start` is checked.
     #[inline]
-    pub fn try_permit(&self, right: Right, key: &[u8], range_end: &[u8]) -> Option<bool> {
-        if self.has_many_roles() {
-            return None;
+    pub fn cover(&self, unions: &Unions, right: Right, start: &[u8], end: Option<&[u8]>) -> bool {
+        let reaches = |until: &[u8]| end.is_some_and(|end| end <= until);
+        self.reach(unions, right, (start, end), |it| it.is_some_and(|it| it.is_none_or(reaches)))
+    }
+
+    /// Passes `then` the end of a permitted range from `key` on. That range need not be followed beyond `enough`.
+    #[inline]
+    pub fn reach<T>(
+        &self,
+        unions: &Unions,
+        right: Right,
+        (key, enough): (&[u8], Option<&[u8]>),
+        then: impl FnOnce(Reach<'_>) -> T,
+    ) -> T {
+        if let Ok(reach) = self.search(right, (key, enough), &mut { FREE_STEPS }) {
+            return then(reach);
         }
-        let is_permitted = self.0.iter().any(|it| it.permit(right, key, range_end));
-        let may_be_joined =
-            || self.0.len() > 1 && !range_end.is_empty() && self.longest(right, key).is_some();
-        (is_permitted || !may_be_joined()).then_some(is_permitted)
-    }
-
-    pub fn has_many_roles(&self) -> bool {
-        self.0.len() > TRIED_ROLES_MAX
-    }
-
-    /// The farthest end of a role's range around `key`. `Some(None)` means no end.
-    pub fn longest(&self, right: Right, key: &[u8]) -> Option<&Option<Bytes>> {
-        let ends = self.0.iter().filter_map(|it| it.permitted_until(right, key));
-        ends.max_by_key(|end| (end.is_none(), *end))
-    }
-
-    /// The end of the range from `key` on that the roles cover together. It is not followed beyond `enough`.
-    pub fn reach(&self, right: Right, key: &[u8], enough: Option<&[u8]>) -> Option<Option<&[u8]>> {
-        let mut until = self.longest(right, key)?;
-        while let Some(end) = until.as_deref().filter(|end| enough.is_none_or(|it| *end < it))
-            && let Some(further) = self.longest(right, end)
-        {
-            until = further;
+        let mut state = lock(&self.state);
+        if state.1.strong_count() == 0 {
+            let allowed = self.merge_steps - state.0;
+            let mut left = allowed;
+            let found = self.search(right, (key, enough), &mut left);
+            state.0 += allowed - left;
+            unions.steps.fetch_add(allowed - left, Relaxed);
+            if let Ok(reach) = found {
+                return then(reach);
+            }
         }
-        Some(until.as_deref())
+        drop(state);
+        then(self.union(unions).permitted_until(right, key))
     }
 
-    pub fn may_read(&self, (start, end): &Interval) -> bool {
-        let reaches = |until: &[u8]| end.as_ref().is_some_and(|end| end <= until);
-        self.reach(Right::Read, start, end.as_deref()).is_some_and(|it| it.is_none_or(reaches))
+    /// The end of the whole permitted range from `key` on. This may take a step for each role and each of their ranges.
+    pub fn permitted_until(&self, right: Right, key: &[u8]) -> Reach<'_> {
+        self.search(right, (key, None), &mut { usize::MAX }).ok().flatten()
+    }
+
+    pub fn union(&self, unions: &Unions) -> Arc<Permissions> {
+        let mut state = lock(&self.state);
+        state.1.upgrade().unwrap_or_else(|| {
+            let union = Arc::new(Permissions::union(&self.roles));
+            *state = (0, Arc::downgrade(&union));
+            unions.steps.fetch_add(self.merge_steps, Relaxed);
+            unions.keep(union.clone());
+            union
+        })
     }
 
     /// The parts of `ranges` that no role may read. Returns `None` as soon as there may be more than `most`.
     pub fn unreadable(&self, ranges: &[Interval], most: usize) -> Option<Vec<Interval>> {
-        let mut rest = ranges.get(..=most).is_none().then(|| ranges.to_vec())?;
-        for role in self.0.iter() {
+        let mut rest = (ranges.len() <= most).then(|| ranges.to_vec())?;
+        for role in &self.roles {
             rest = difference(&rest, role.readable(), most)?;
         }
         Some(rest)
     }
+
+    #[inline]
+    fn search(
+        &self,
+        right: Right,
+        (key, enough): (&[u8], Option<&[u8]>),
+        steps: &mut usize,
+    ) -> Result<Reach<'_>, Exhausted> {
+        let mut farthest = |key: &[u8]| {
+            *steps = steps.checked_sub(self.roles.len()).ok_or(Exhausted)?;
+            let ends = self.roles.iter().filter_map(|it| it.permitted_until(right, key));
+            Ok(ends.max_by_key(|end| (end.is_none(), *end)))
+        };
+        let mut reach = farthest(key)?;
+        while let Some(end) = reach.flatten().filter(|end| enough.is_none_or(|it| *end < it))
+            && let further @ Some(_) = farthest(end)?
+        {
+            reach = further;
+        }
+        Ok(reach)
+    }
 }
 
-/// The unions of the roles of some users, and the number of their intervals. The lock only keeps [`super::Auth`] `Sync`.
+/// Keeps the newest unions of roles.
 #[derive(Default)]
-pub(super) struct Unions(Mutex<(BTreeMap<String, Permissions>, usize)>);
+pub(super) struct Unions {
+    /// The oldest one is first. The number counts their intervals.
+    kept: Mutex<(VecDeque<Arc<Permissions>>, usize)>,
+    steps: AtomicUsize,
+}
 
 impl Unions {
-    pub fn get(&self, user: &str, rights: &Rights) -> Permissions {
-        if let [only] = &*rights.0 {
-            return only.clone();
-        }
-        let (unions, intervals) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(union) = unions.get(user) {
-            return union.clone();
-        }
-        let union = Permissions::union(&rights.0);
-        // A user's name can take as much memory as sixty intervals.
-        let added = union.intervals() + 1 + user.len() / size_of::<Interval>();
-        if *intervals + added > KEPT_INTERVALS_MAX {
-            (*unions, *intervals) = Default::default();
-        }
-        *intervals += added;
-        unions.insert(user.to_owned(), union.clone());
-        union
+    /// The steps of all merges so far, and of the checks that were not free.
+    pub fn steps(&self) -> usize {
+        self.steps.load(Relaxed)
     }
+
+    fn keep(&self, union: Arc<Permissions>) {
+        let size = |it: &Permissions| UNION_INTERVALS + it.intervals();
+        let (kept, intervals) = &mut *lock(&self.kept);
+        *intervals += size(&union);
+        while let Some(oldest) = kept.pop_front_if(|_| *intervals > KEPT_INTERVALS_MAX) {
+            *intervals -= size(&oldest);
+        }
+        kept.push_back(union);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -103,6 +160,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::auth::permissions::{checked_end, interval};
     use crate::proto::authpb::Permission;
 
     const KEYS: u8 = 8;
@@ -117,14 +175,38 @@ mod tests {
         Permission { perm_type, key: vec![key].into(), range_end: range_end.into() }
     }
 
+    /// Each of `count` roles may read every `count`-th of the adjacent ranges from the key 1 to the key `end`.
+    fn interleaved(count: u8, end: u8) -> Rights {
+        let range = |key: u8| Permission {
+            key: vec![key].into(),
+            range_end: vec![key + 1].into(),
+            ..Default::default()
+        };
+        let role = |first: u8| Vec::from_iter((first..end).step_by(count.into()).map(range));
+        (1..=count).map(|it| Permissions::of(role(it).iter())).collect()
+    }
+
     #[test]
-    fn kept_unions_have_a_limit() {
-        let role = |key: u8| Permissions::of([permission((2, key, 0))].iter());
-        let (rights, unions) = (Rights::from_iter([1, 3, 5].map(role)), Unions::default());
-        for user in 0..100 {
-            assert_eq!(unions.get(&user.to_string(), &rights).intervals(), 6);
-            assert!(unions.0.lock().unwrap().0.len() <= KEPT_INTERVALS_MAX / 6);
+    fn many_checks_of_a_joined_range_take_as_long_as_two_merges() {
+        for roles in [2, 100] {
+            let (rights, unions) = (interleaved(roles, 200), Unions::default());
+            assert!((0..1_000).all(|_| rights.cover(&unions, Right::Read, &[1], Some(&[200]))));
+            assert!(unions.steps() <= 2 * rights.merge_steps, "{}", unions.steps());
         }
+    }
+
+    #[test]
+    fn checks_stay_cheap_if_the_unions_of_their_users_are_not_kept() {
+        // Ranges of three roles out of four do not join.
+        let users = Vec::from_iter(
+            (0..20).map(|_| Rights::from_iter(interleaved(4, 200).roles.into_iter().take(3))),
+        );
+        let unions = Unions::default();
+        for rights in users.iter().cycle().take(10_000) {
+            assert!(rights.cover(&unions, Right::Read, &[1], Some(&[1])));
+            assert!(lock(&unions.kept).1 <= KEPT_INTERVALS_MAX);
+        }
+        assert!(unions.steps() <= 10_000 * 2 * 3, "{}", unions.steps());
     }
 
     proptest! {
@@ -137,16 +219,15 @@ mod tests {
             asked in (0..1, 1..KEYS, 0..=KEYS).prop_map(permission),
         ) {
             let rights = Rights::from_iter(roles.iter().map(|it| Permissions::of(it.iter())));
-            let (one, union) = (Permissions::of(roles.iter().flatten()), Unions::default().get("u", &rights));
+            let (one, unions) = (Permissions::of(roles.iter().flatten()), Unions::default());
             let Permission { key, range_end, .. } = asked;
-            for right in [Right::Read, Right::Write] {
-                let expected = one.permit(right, &key, &range_end);
-                prop_assert_eq!(union.permit(right, &key, &range_end), expected);
-                prop_assert_eq!(rights.try_permit(right, &key, &range_end).unwrap_or(expected), expected);
-                prop_assert_eq!(rights.reach(right, &key, None), one.permitted_until(right, &key).map(Option::as_deref));
+            // The later checks use the union.
+            for right in [Right::Read, Right::Write].repeat(8) {
+                let is_covered = rights.cover(&unions, right, &key, checked_end(&key, &range_end));
+                prop_assert_eq!(is_covered, one.permit(right, &key, &range_end));
+                prop_assert_eq!(rights.permitted_until(right, &key), one.permitted_until(right, &key));
             }
-            let range = [super::super::permissions::interval(key.clone(), range_end.clone())];
-            prop_assert_eq!(rights.may_read(&range[0]), one.permit(Right::Read, &key, &range_end));
+            let range = [interval(key, range_end)];
             prop_assert_eq!(rights.unreadable(&range, 100), difference(&range, one.readable(), 100));
         }
     }

@@ -441,3 +441,27 @@ fn snapshot_is_a_loss_only_for_the_users_whose_roles_have_changed() {
         [false, true]
     );
 }
+
+#[test]
+fn large_loss_is_checked_quickly_for_a_range_that_many_permissions_join() {
+    for (prefix, steps_max) in [("x", 0), ("k", 1_000)] {
+        let mut fixture = Fixture::enabled();
+        fixture.do_all(
+            ["odd", "lost"].into_iter().flat_map(|it| [add_role(it), grant_role("alice", it)]),
+        );
+        let key = |n: usize| format!("k{n:03}");
+        fixture.do_all(
+            (0..200)
+                .map(|n| grant_permission(["r", "odd"][n % 2], Type::Read, &key(n), &key(n + 1))),
+        );
+        fixture.do_all(
+            (0..20).map(|n| grant_permission("lost", Type::Read, &format!("{prefix}{n:03}"), "")),
+        );
+        let since = fixture.auth.losses.count();
+        fixture.do_all([delete_role("lost")]);
+        let (auth, who) = (&fixture.auth, fixture.who("alice"));
+        assert!((0..1_000).all(|_| !auth.has_lost(&who, since, (b"k000", b"k200"))));
+        assert!(auth.check_steps() <= steps_max, "{prefix}: {}", auth.check_steps());
+        assert_eq!(auth.has_lost(&who, since, (b"x007", b"")), prefix == "x");
+    }
+}

@@ -23,8 +23,9 @@ const CHECKS_PER_TURN: usize = 2_000;
 /// After a long iteration, it checks that many for each 10 ms, because a watcher must end within a second.
 const CHECKS_INTERVAL_MS: u64 = 10;
 const CHECKS_FACTOR_MAX: u64 = 25;
-/// Keys of this length count as one more check.
+/// Keys of this length count as one more check, and so do this many steps through the roles of a user.
 const CHECK_BYTES: usize = 4 << 10;
+const CHECK_STEPS: usize = 40;
 
 /// The auth revision of a stream without a token. A token belongs to the user at its revision, and a certificate to any of its name.
 const BY_CERTIFICATE: u64 = u64::MAX;
@@ -186,12 +187,15 @@ impl Core {
         while *checks > 0
             && let Some((&watch_id, watching)) = watchers.next()
         {
-            *checks = checks.saturating_sub(1 + watching.bytes as usize / CHECK_BYTES);
+            let steps = auth.check_steps();
             if let Some(next) = watching.slot.and_then(|slot| self.watch.hub.next_revision(slot))
                 && call.denies(auth, watching)
             {
                 denied.push(Denial { stream: key, watch_id, next });
             }
+            let more =
+                watching.bytes as usize / CHECK_BYTES + (auth.check_steps() - steps) / CHECK_STEPS;
+            *checks = checks.saturating_sub(1 + more);
         }
         let rest = watchers.next().map(|(id, _)| *id);
         denied.into_iter().for_each(|denial| self.end_denied(connections, denial));
