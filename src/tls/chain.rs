@@ -23,7 +23,7 @@ use x509_parser::x509::{AlgorithmIdentifier, X509Version};
 use super::verify::Rejection;
 
 /// Maximum number of intermediate certificates between a leaf and a trusted root.
-const INTERMEDIATES_MAX: usize = 6;
+pub const INTERMEDIATES_MAX: usize = 6;
 /// Maximum number of signature checks while verifying one certificate chain. It bounds the work, however many
 /// intermediate certificates the peer sends.
 const SIGNATURES_MAX: usize = 10;
@@ -35,7 +35,7 @@ pub enum Purpose {
     Server,
 }
 
-fn read<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
+pub fn read<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
     match parse_x509_certificate(der) {
         // Bytes after the certificate are not covered by its signature, so reject them.
         Ok((&[], certificate)) => Ok(certificate),

@@ -94,6 +94,35 @@ fn chain_through_non_ca_intermediate_is_rejected() {
 }
 
 #[test]
+fn chain_may_have_many_unrelated_certificates_but_few_with_the_name_of_an_issuer() {
+    let root = Authority::new("root");
+    let mut between = root.subordinate("between", true);
+    let (issued, known) = (between.issue(&Order::new("m1", &["localhost"])), between.certificate());
+    let simple = Issued {
+        certificate: [&*issued.certificate, &known].concat(),
+        key: issued.key.clone(),
+        ..issued
+    };
+    for (names, count, is_taken) in
+        [("other", 100, true), ("between", 2, true), ("between", 12, false)]
+    {
+        let more = String::from_iter((0..count).map(|_| Authority::new(names).certificate()));
+        let certificate =
+            [&*issued.certificate, &more, &known, &known, &root.certificate()].concat();
+        let long = Issued { certificate, key: issued.key.clone(), ..issued };
+        let [simple, long] = [&simple, &long].map(|it| plain(&files(Some(it), Some(&root))));
+        let outcomes = [
+            handshake(&simple, &long, "localhost").server,
+            handshake(&long, &simple, "localhost").client,
+        ];
+        for error in outcomes.map(Result::err) {
+            assert_eq!(error.is_none(), is_taken, "{count} of {names}: {error:?}");
+            assert!(error.is_none_or(|it| it.ends_with("too many chains")));
+        }
+    }
+}
+
+#[test]
 fn client_offering_only_p521_or_a_post_quantum_group_can_connect() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));

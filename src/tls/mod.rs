@@ -5,6 +5,7 @@
 //! policy.rs       protocol versions and cipher suites, named as in the flags
 //! certificate.rs  certificate fields: names, common name, serial number, expiry
 //! revoked.rs      serial numbers from certificate revocation lists
+//! issuers.rs      the intermediates that a chain can use
 //! verify.rs       certificate verification: chain, revocation, allowed names
 //! chain.rs        chain verification for certificates that webpki rejects
 //! p521.rs         the key exchange on the P-521 curve, which some clients require
@@ -31,6 +32,7 @@ mod certificate;
 mod chain;
 #[cfg(test)]
 mod compat_tests;
+mod issuers;
 mod material;
 mod p521;
 mod pem;

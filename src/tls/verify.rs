@@ -19,6 +19,7 @@ use x509_parser::parse_x509_certificate;
 
 use super::Certificate;
 use super::chain::{self, Purpose};
+use super::issuers;
 use super::revoked::Revoked;
 
 /// A reason to reject a certificate, other than a bad signature.
@@ -42,6 +43,8 @@ pub enum Rejection {
         "it is an X.509 certificate of version 1, which cannot name hosts; issue one with a subjectAltName"
     )]
     NamesNoHost,
+    #[error("its intermediate certificates form too many chains")]
+    TooManyPaths,
     #[error("{0}")]
     Unreadable(String),
 }
@@ -156,15 +159,16 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        let issuers = &issuers::reachable(end_entity, intermediates)?;
         // A certificate in the CA file needs no chain. The handshake signature still proves that the client has its
         // key.
         if self.trusted.certificates.contains(end_entity) {
             check_validity(end_entity, now, Purpose::Client)?;
         } else if chain::needs_custom_verification(end_entity) {
             let (roots, purpose) = (&self.trusted.roots, Purpose::Client);
-            chain::verify(end_entity, intermediates, roots, &self.algorithms, now, purpose)?;
+            chain::verify(end_entity, issuers, roots, &self.algorithms, now, purpose)?;
         } else {
-            self.chain.verify_client_cert(end_entity, intermediates, now)?;
+            self.chain.verify_client_cert(end_entity, issuers, now)?;
         }
         // Runs after all three branches, so that even a directly trusted certificate can be revoked.
         self.restrictions.check(end_entity, intermediates)?;
@@ -247,6 +251,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let server_name = self.shared_name.as_ref().unwrap_or(server_name);
+        let issuers = &issuers::reachable(end_entity, intermediates)?;
         match &self.chain {
             Chain::AnyServer => {}
             _ if self.trusted.certificates.contains(end_entity) => {
@@ -255,17 +260,11 @@ impl ServerCertVerifier for ServerVerifier {
             }
             Chain::Verified(_) if chain::needs_custom_verification(end_entity) => {
                 let (roots, purpose) = (&self.trusted.roots, Purpose::Server);
-                chain::verify(end_entity, intermediates, roots, &self.algorithms, now, purpose)?;
+                chain::verify(end_entity, issuers, roots, &self.algorithms, now, purpose)?;
                 is_for_host(end_entity, server_name)?;
             }
             Chain::Verified(chain) => {
-                chain.verify_server_cert(
-                    end_entity,
-                    intermediates,
-                    server_name,
-                    ocsp_response,
-                    now,
-                )?;
+                chain.verify_server_cert(end_entity, issuers, server_name, ocsp_response, now)?;
             }
             Chain::Nobody => return Err(Rejection::NobodyTrusted.into()),
         }
