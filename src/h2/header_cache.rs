@@ -20,7 +20,8 @@ use super::field::{Class, Field};
 use super::headers::{CommonHeaders, HeadersBuilder, Malformed, OwnFields, RequestHeaders};
 use super::hpack::{Decoded, FieldId};
 use super::limits::{
-    CACHED_BLOCK_BYTES_MAX, HEADER_BLOCKS_CACHED, HEADER_PATTERN_BYTES_MAX, HEADER_PATTERNS_CACHED,
+    CACHED_BLOCK_BYTES_MAX, CACHED_FIELDS_MAX, HEADER_BLOCKS_CACHED, HEADER_PATTERN_BYTES_MAX,
+    HEADER_PATTERNS_CACHED,
 };
 
 #[derive(Debug, Default)]
@@ -30,6 +31,8 @@ pub(super) struct HeaderCache {
     patterns: Vec<Pattern>,
     next_pattern: usize,
     seen: SeenHashes,
+    /// An upper bound on the memory of the blocks and patterns.
+    pub bytes: usize,
 }
 
 #[derive(Debug)]
@@ -68,7 +71,9 @@ impl HeaderCache {
     /// only when it is passed here a second time within a few requests. Long blocks are never cached. Call this only if
     /// decoding `block` did not change the HPACK dynamic table.
     pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHeaders>) {
-        if block.len() > CACHED_BLOCK_BYTES_MAX || !self.seen.check_and_insert((generation, block))
+        if block.len() > CACHED_BLOCK_BYTES_MAX
+            || head.fields().count() > CACHED_FIELDS_MAX
+            || !self.seen.check_and_insert((generation, block))
         {
             return;
         }
@@ -78,6 +83,15 @@ impl HeaderCache {
             Some(stale) => *stale = cached,
             None => keep(&mut self.blocks, &mut self.next_block, HEADER_BLOCKS_CACHED, cached),
         }
+        self.count_bytes();
+    }
+
+    fn count_bytes(&mut self) {
+        let blocks = self.blocks.iter().map(|it| it.block.len() + it.head.bytes());
+        let slots = self.patterns.iter().flat_map(|it| &it.slots);
+        // The common headers repeat each field.
+        let slots = slots.map(|(_, field)| 2 * size_of::<Slot>() + field.size_bytes());
+        self.bytes = blocks.chain(slots).sum();
     }
 
     /// Starts collecting the decoded fields of a header block whose bytes are not in the cache. The returned collector
@@ -192,6 +206,7 @@ impl BlockFields<'_> {
         // A literal that is not regular, such as a new `:path`, becomes part of the shared headers. Its gap would then
         // match other values and return the wrong one.
         let makes_pattern = field_bytes <= HEADER_PATTERN_BYTES_MAX
+            && slots.len() <= CACHED_FIELDS_MAX
             && slots.iter().all(|slot| slot.0.is_some() || is_own(slot))
             && self.cache.seen.check_and_insert(&ids);
         let kept = makes_pattern.then(|| slots.clone().into_boxed_slice());
@@ -206,6 +221,7 @@ impl BlockFields<'_> {
             let pattern = Pattern { slots, common: Arc::clone(head.common()) };
             let HeaderCache { patterns, next_pattern, .. } = self.cache;
             keep(patterns, next_pattern, HEADER_PATTERNS_CACHED, pattern);
+            self.cache.count_bytes();
         }
         Ok(head)
     }

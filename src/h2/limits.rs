@@ -152,6 +152,8 @@ pub(super) const HEADER_BLOCKS_CACHED: usize = 16;
 pub(super) const HEADER_PATTERNS_CACHED: usize = 16;
 /// Maximum size, in bytes, of an HPACK-encoded header block whose decoded form a connection caches.
 pub(super) const CACHED_BLOCK_BYTES_MAX: usize = 1_024;
+/// A connection caches no headers with more fields. Usual clients send about a dozen, and each takes memory.
+pub(super) const CACHED_FIELDS_MAX: usize = 32;
 /// Maximum decoded size, in bytes, of a request's headers for the connection to cache their sequence of fields. Later
 /// requests with a cached sequence share its decoded headers.
 pub(super) const HEADER_PATTERN_BYTES_MAX: usize = 16 << 10;

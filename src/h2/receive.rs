@@ -23,7 +23,7 @@ pub(super) struct OpenBlock {
     stream: StreamId,
     end_stream: bool,
     depends_on_itself: bool,
-    fragments: Vec<u8>,
+    pub fragments: Vec<u8>,
     continuations: u32,
     pub since_ms: u64,
 }

@@ -269,6 +269,15 @@ impl Connection {
         self.queued_bytes + self.output.len()
     }
 
+    /// The memory of unfinished frames and headers, of the cache of headers, and of unused room in buffers and tables.
+    #[inline]
+    pub(crate) fn state_bytes(&self) -> usize {
+        let block = self.open_block.as_ref().map_or(0, |it| it.fragments.capacity());
+        let events = self.events.capacity() * size_of::<super::Event>();
+        let spare = self.output.buffer.capacity() - self.output.len() + self.streams.spare_bytes();
+        block + self.partial.capacity() + self.heads.bytes + events + spare
+    }
+
     /// The sent bytes that stay in memory, because they share a buffer with unsent ones.
     pub(crate) fn pinned_bytes(&self) -> usize {
         self.pinned_bytes

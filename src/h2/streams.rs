@@ -39,6 +39,11 @@ impl Streams {
         self.slab.is_empty()
     }
 
+    /// The memory of the places that earlier streams have left.
+    pub fn spare_bytes(&self) -> usize {
+        (self.slab.capacity() - self.slab.len()) * size_of::<Stream>()
+    }
+
     pub fn insert(&mut self, stream: Stream) {
         let id = stream.id;
         let key = self.slab.insert(stream) as u32;

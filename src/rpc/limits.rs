@@ -308,6 +308,9 @@ pub const HTTP1_CHUNK_LINE_MAX_BYTES: usize = 4 << 10;
 /// is for field names, white space and escapes.
 pub const JSON_BYTES_PER_BYTE: usize = 2;
 
+/// The memory of a connection's protocol is counted in these steps. Most connections have less than one.
+pub const STATE_STEP_BYTES: usize = 16 << 10;
+
 /// Clients can raise no further alarm beyond this many. They may name any member ID, and each write searches the list.
 pub const ALARMS_MAX: usize = 1_000;
 

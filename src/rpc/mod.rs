@@ -416,7 +416,8 @@ impl Server {
         }
         self.connections.timeout(now_ms);
         self.evict_large_responses();
-        if self.connections.output.bytes() > self.core.node.memory_budget().held_bytes_max() {
+        let held_bytes = self.connections.output.bytes() + self.connections.states.bytes();
+        if held_bytes > self.core.node.memory_budget().held_bytes_max() {
             self.evict();
         }
         // Reads borrow the node immutably, so they leave the corruption that they find in a `Cell`.

@@ -119,6 +119,18 @@ fn repeated_header_block_is_served_from_cache() {
 }
 
 #[test]
+fn header_cache_counts_its_memory_and_keeps_no_block_of_many_fields() {
+    for (fields, is_kept) in [(20, true), (200, false)] {
+        let mut connection = started(Limits::default(), &[]);
+        // 0x90 is `accept-encoding: gzip, deflate`.
+        let block = [&[0x83, 0x86, 0x84][..], &vec![0x90; fields]].concat();
+        let heads = [1, 3, 5].map(|stream| head_of(&mut connection, stream, &block));
+        assert_eq!(Arc::ptr_eq(heads[1].common(), heads[2].common()), is_kept);
+        assert_eq!(connection.state_bytes() > 5_000, is_kept, "{}", connection.state_bytes());
+    }
+}
+
+#[test]
 fn requests_differing_only_in_timeout_share_cached_headers() {
     let mut connection = started(Limits::default(), &[]);
     let mut encoder = ModelEncoder::default();

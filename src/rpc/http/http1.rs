@@ -42,6 +42,8 @@ enum Reading {
 
 pub struct Connection {
     input: BytesMut,
+    /// The size of its allocation, which `input` does not show once its beginning is parsed.
+    input_bytes: usize,
     /// Length of the prefix of `input` that is known not to contain the end of the headers.
     searched: usize,
     output: BytesMut,
@@ -71,6 +73,7 @@ impl Default for Connection {
     fn default() -> Connection {
         Connection {
             input: BytesMut::new(),
+            input_bytes: 0,
             searched: 0,
             output: BytesMut::new(),
             reading: Reading::Head,
@@ -94,6 +97,12 @@ const WEBSOCKET_PROTOCOL_ERROR: u16 = 1002;
 impl Connection {
     pub fn receive(&mut self, input: &[u8]) {
         self.input.extend_from_slice(input);
+        self.input_bytes = self.input_bytes.max(self.input.capacity());
+    }
+
+    /// The memory of the input, parsed or not.
+    pub fn state_bytes(&self) -> usize {
+        self.input_bytes
     }
 
     pub fn output_len(&self) -> usize {
@@ -143,6 +152,9 @@ impl Connection {
     /// Parses the next event. A malformed request gets its error response here, and closes the connection.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.released = false;
+        if self.input.is_empty() && self.input_bytes > limits::HTTP1_INPUT_MAX_BYTES {
+            (self.input, self.input_bytes) = (BytesMut::new(), 0);
+        }
         loop {
             if self.closed || self.held {
                 return None;

@@ -300,6 +300,29 @@ fn connection_with_the_most_incomplete_requests_is_closed_before_memory_runs_out
 }
 
 #[test]
+fn connections_with_long_unfinished_headers_are_closed_before_memory_runs_out() {
+    let more = frame(9, 0, 1, &[0; 16_000]).repeat(20);
+    let http2 =
+        [&crate::h2::PREFACE[..], &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x83]), &more].concat();
+    let http1 = [&b"GET / HTTP/1.1\r\nCookie: "[..], &[b'c'; 320_000]].concat();
+    for (has_worker, input) in [false, true].into_iter().flat_map(|it| [(it, &http2), (it, &http1)])
+    {
+        let mut flood = Flood::with_worker(1, has_worker);
+        set_heap(&mut flood, 0);
+        for _ in 0..30 {
+            let (now_ms, endpoint) = (flood.fixture.now_ms, flood.fixture.endpoint());
+            let id = endpoint.connect(ListenerKind::Client, now_ms).unwrap();
+            endpoint.receive(id, input.clone().into(), now_ms);
+            flood.fixture.turn();
+            flood.fixture.server.drain_dirty(&mut Vec::new());
+        }
+        flood.time(0, PUT, &put("a", vec![]));
+        let open = flood.fixture.server.connections.len();
+        assert!((5..15).contains(&open), "{open}");
+    }
+}
+
+#[test]
 fn chunks_of_a_range_stream_shrink_with_the_budget() {
     let mut flood = Flood::new(1);
     flood.fill(3_000, 1_000);

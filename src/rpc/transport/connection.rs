@@ -291,6 +291,8 @@ pub struct Connection {
     pub(crate) kept_requests: CallShares,
     /// The memory of the responses that are produced step by step, without their unsent output.
     pub(crate) large_responses: Share,
+    /// The memory of its protocol, such as unfinished headers, as last counted.
+    pub(super) state: Share,
     /// The memory of the open streams and the watchers, as last counted.
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
@@ -671,6 +673,7 @@ pub struct Connections {
     pub large_messages: Total,
     pub output: Total,
     lasting: Total,
+    pub states: Total,
     /// Connections that are gone from this table, and whose sockets the driver must still close.
     pub(super) aborted: Vec<ConnId>,
     pub unary_calls: Total,
@@ -702,6 +705,7 @@ impl Connections {
             large: LargeRequests::default(),
             waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
+            state: self.states.share(),
             renewals: self.renewals.share(),
             kept_requests: CallShares::new(&self.kept_requests),
             large_responses: self.large_responses.share(),
@@ -838,6 +842,7 @@ impl Connections {
                 connection.is_dirty = false;
                 connection.count_output();
                 connection.count_lasting();
+                connection.count_state();
                 into.push(id);
             }
         }

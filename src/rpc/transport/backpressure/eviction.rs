@@ -7,12 +7,28 @@ use std::cmp::Reverse;
 
 use rustc_hash::FxHashMap;
 
-use crate::rpc::transport::connection::{ConnId, Connection};
+use crate::rpc::transport::connection::{ConnId, Connection, Protocol};
 use crate::rpc::{Server, limits};
 
+/// The part of a protocol's memory that counts as held. It changes in steps, so that an I/O worker seldom reports it.
+#[inline]
+pub(crate) fn held_state_bytes(bytes: usize) -> usize {
+    bytes - bytes % limits::STATE_STEP_BYTES
+}
+
 impl Connection {
+    #[inline]
+    pub(crate) fn count_state(&mut self) {
+        match &self.protocol {
+            Protocol::Http2(h2) => self.state.set(held_state_bytes(h2.state_bytes())),
+            Protocol::Http1(http1) => self.state.set(held_state_bytes(http1.state_bytes())),
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
+        }
+    }
+
     fn held_bytes(&self) -> usize {
         self.output.bytes()
+            + self.state.bytes()
             + self.large_responses.bytes()
             + self.buffered_bytes
             + self.flows.bytes()
@@ -40,7 +56,7 @@ impl Server {
         }
     }
 
-    /// Call this after each measurement while memory is tight, and when the unsent output alone is above the limit.
+    /// Call this after each measurement while memory is tight, and when the unsent output and the protocols alone are above the limit.
     pub(in crate::rpc) fn evict(&mut self) {
         let budget = self.core.node.memory_budget();
         let mut held =

@@ -4,7 +4,7 @@
 //! - [`output`] bounds output: a call does not start while its connection has too many unsent bytes.
 
 pub mod budget;
-mod eviction;
+pub mod eviction;
 pub mod held_input;
 pub mod input_order;
 pub mod large_requests;

@@ -68,6 +68,8 @@ enum WorkerEvent {
     Sent(usize),
     /// The connection keeps this many sent bytes now.
     Pinned(usize),
+    /// The connection's protocol holds this much memory now.
+    State(usize),
     /// This many bytes have left one stream's output queue.
     StreamSent(StreamId, usize),
     InputEnded,

@@ -12,6 +12,7 @@ use crate::grpc;
 use crate::h2::{self, ErrorCode, Event, IoVectors, Sink, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJobQueue;
+use crate::rpc::transport::backpressure::eviction::held_state_bytes;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, SizedReads, encode, limits};
@@ -67,6 +68,7 @@ struct WorkerConnection {
     /// The calls that have begun while the server was crowded, since the last pause for that reason.
     new_calls: usize,
     pinned_bytes: usize,
+    state_bytes: usize,
     is_dirty: bool,
     is_closing: bool,
     spoke_tls: bool,
@@ -327,6 +329,7 @@ impl Endpoint for IoWorker {
             is_paused: false,
             new_calls: 0,
             pinned_bytes: 0,
+            state_bytes: 0,
             is_dirty: false,
             is_closing: false,
             spoke_tls: false,
@@ -381,6 +384,10 @@ impl Endpoint for IoWorker {
             connection.new_calls +=
                 usize::from(self.is_crowded && matches!(event, Event::Headers { .. }));
             self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
+        }
+        let state_bytes = held_state_bytes(h2.state_bytes());
+        if std::mem::replace(&mut connection.state_bytes, state_bytes) != state_bytes {
+            self.outbox.push(id, WorkerEvent::State(state_bytes));
         }
         // The server's own pause would come several reads too late.
         if connection.new_calls >= self.calls_per_read {
