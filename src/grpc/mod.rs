@@ -9,5 +9,6 @@ mod status;
 mod timeout;
 
 pub use framing::{Counted, Decoder, PREFIX_LEN, encode_prefix, is_one_message};
+pub(crate) use status::quoted_part;
 pub use status::{Code, Status, decode_message, encode_message};
 pub use timeout::{InvalidTimeout, parse_timeout};

@@ -180,8 +180,14 @@ fn hex(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|value| value as u8)
 }
 
-/// Quotes a string like Go's `%q`.
+/// The part of a header's value that an error quotes. A header can have a megabyte, and escapes multiply it.
+pub(crate) fn quoted_part(value: &[u8]) -> &[u8] {
+    &value[..value.len().min(1 << 10)]
+}
+
+/// Quotes the beginning of a header's value like Go's `%q`.
 pub(super) fn quote(text: &[u8]) -> String {
+    let text = quoted_part(text);
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
     for chunk in text.utf8_chunks() {

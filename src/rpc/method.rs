@@ -117,7 +117,7 @@ impl Method {
 
 /// grpc-go's `Unimplemented` error message for a request path that names none of this server's RPCs.
 pub fn unknown(path: &[u8]) -> String {
-    let text = String::from_utf8_lossy(path);
+    let text = String::from_utf8_lossy(crate::grpc::quoted_part(path));
     let Some((service, name)) = text.strip_prefix('/').and_then(|rest| rest.rsplit_once('/'))
     else {
         return format!("malformed method name: {text:?}");

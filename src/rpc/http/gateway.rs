@@ -112,12 +112,7 @@ impl Server {
             // A refused call never starts, so any method serves as a placeholder.
             _ => (&schema::METHODS[0], Some(NOT_FOUND)),
         };
-        let (mut long_error, output_bytes) =
-            (self.core.long_errors.share(), connection.output.total());
-        let refused = refused.or_else(|| {
-            bad_timeout(request)
-                .map(|it| long_errors::invalid_argument(it, &mut long_error, output_bytes))
-        });
+        let refused = refused.or_else(|| bad_timeout(request));
         let is_refused = refused.is_some();
         let mut request = request.clone();
         let protocol = request.field("sec-websocket-protocol").cloned();
@@ -143,7 +138,7 @@ impl Server {
             cors,
             message: None,
             refused,
-            long_error,
+            long_error: self.core.long_errors.share(),
             input_ended: false,
             is_websocket,
             started: false,
@@ -373,9 +368,10 @@ impl GatewayCall {
 }
 
 /// The gateway's error for an invalid `grpc-timeout` header, if the request has one.
-fn bad_timeout(request: &Request) -> Option<String> {
+fn bad_timeout(request: &Request) -> Option<RpcError> {
     let timeout = request.field("grpc-timeout").filter(|it| grpc::parse_timeout(it).is_err())?;
-    Some(format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout)))
+    let timeout = String::from_utf8_lossy(grpc::quoted_part(timeout));
+    Some(RpcError::with(Code::InvalidArgument, format!("invalid grpc-timeout: {timeout}")))
 }
 
 fn framed(message: &[u8]) -> Bytes {

@@ -44,6 +44,7 @@ impl Access {
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let text = || {
+            let host = String::from_utf8_lossy(crate::grpc::quoted_part(host.as_bytes()));
             format!(
                 "\netcd received your request, but the Host header was unrecognized.\n\n\
                  To fix this, choose one of the following options:\n\

@@ -75,6 +75,19 @@ fn errors_quote_a_long_value_only_while_few_such_errors_are_kept() {
 }
 
 #[test]
+fn errors_quote_only_the_beginning_of_a_long_header() {
+    let long = [b'x'; 100_000];
+    let timeout = grpc::Status::from(grpc::parse_timeout(&long).unwrap_err());
+    let statuses =
+        [timeout, grpc::Status::unknown_encoding(&long), grpc::Status::unknown_content_type(&long)];
+    let mut texts = statuses
+        .map(|it| it.message.into_owned())
+        .into_iter()
+        .chain([crate::rpc::method::unknown(&long)]);
+    assert!(texts.all(|it| (1_024..1_200).contains(&it.len())));
+}
+
+#[test]
 fn json_watch_streams_both_ways_until_the_client_resets_it() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
