@@ -94,7 +94,7 @@ fn chain_through_non_ca_intermediate_is_rejected() {
 }
 
 #[test]
-fn chain_may_have_many_unrelated_certificates_but_few_with_the_name_of_an_issuer() {
+fn chain_may_have_many_certificates_but_few_are_searched() {
     let root = Authority::new("root");
     let mut between = root.subordinate("between", true);
     let (issued, known) = (between.issue(&Order::new("m1", &["localhost"])), between.certificate());
@@ -103,22 +103,22 @@ fn chain_may_have_many_unrelated_certificates_but_few_with_the_name_of_an_issuer
         key: issued.key.clone(),
         ..issued
     };
-    for (names, count, is_taken) in
-        [("other", 100, true), ("between", 2, true), ("between", 12, false)]
-    {
+    for (names, count) in [("other", 100), ("between", 12), ("root", 12)] {
         let more = String::from_iter((0..count).map(|_| Authority::new(names).certificate()));
         let certificate =
             [&*issued.certificate, &more, &known, &known, &root.certificate()].concat();
+        let chain: Vec<_> =
+            rustls::pki_types::pem::PemObject::pem_slice_iter(certificate.as_bytes())
+                .map(Result::unwrap)
+                .collect();
         let long = Issued { certificate, key: issued.key.clone(), ..issued };
         let [simple, long] = [&simple, &long].map(|it| plain(&files(Some(it), Some(&root))));
         let outcomes = [
             handshake(&simple, &long, "localhost").server,
             handshake(&long, &simple, "localhost").client,
         ];
-        for error in outcomes.map(Result::err) {
-            assert_eq!(error.is_none(), is_taken, "{count} of {names}: {error:?}");
-            assert!(error.is_none_or(|it| it.ends_with("too many chains")));
-        }
+        assert_eq!(outcomes.map(Result::err), [None, None], "{count} of {names}");
+        assert!(issuers::reachable(&chain[0], &chain[1..]).len() <= 4, "{count} of {names}");
     }
 }
 

@@ -5,57 +5,77 @@
 
 use std::collections::BTreeSet;
 
-use rustls::Error;
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
 
 use super::chain::{INTERMEDIATES_MAX, read};
-use super::verify::Rejection;
 
 /// A chain with two cross-signed keys for one name takes about a dozen steps.
 const STEPS_MAX: usize = 32;
 
 /// Returns those of `others` that the names of issuers lead to from `end_entity`.
+///
+/// If they form too many paths, it leaves out the roots among them, which no path needs, and then the last ones.
 pub fn reachable<'a>(
     end_entity: &CertificateDer<'_>,
     others: &'a [CertificateDer<'_>],
-) -> Result<Vec<CertificateDer<'a>>, Error> {
-    if others.is_empty() {
-        return Ok(Vec::new());
-    }
+) -> Vec<CertificateDer<'a>> {
+    let Some(Ok(leaf)) = (!others.is_empty()).then(|| read(end_entity)) else { return Vec::new() };
     let mut seen = BTreeSet::new();
-    let unique = Vec::from_iter(others.iter().filter(|der| seen.insert(&der[..])));
-    let parsed = Vec::from_iter(unique.iter().map(|der| read(der).ok()));
-    let mut visited = Vec::new();
-    if let Ok(leaf) = read(end_entity) {
-        visit(&parsed, &mut vec![&leaf], &mut visited)?;
-    }
-    let found = BTreeSet::from_iter(visited).into_iter();
-    Ok(found.map(|at| CertificateDer::from(&unique[at][..])).collect())
+    let unique = others.iter().filter(|der| seen.insert(&der[..]));
+    let mut usable = Vec::from_iter(unique.filter_map(|der| Some((der, read(der).ok()?))));
+    usable.sort_by_cached_key(|(_, it)| {
+        (it.subject().as_raw() == it.issuer().as_raw(), seems_root(it))
+    });
+    let (encoded, parsed): (Vec<_>, Vec<_>) = usable.into_iter().unzip();
+    let search = |count: usize| {
+        let mut visited = Vec::new();
+        visit(&parsed[..count], &mut vec![&leaf], &mut visited).map(|()| visited)
+    };
+    let most = || Vec::from_iter(1..=parsed.len()).partition_point(|it| search(*it).is_some());
+    let visited = search(parsed.len()).or_else(|| search(most())).unwrap_or_default();
+    BTreeSet::from_iter(visited)
+        .into_iter()
+        .map(|at| CertificateDer::from(&encoded[at][..]))
+        .collect()
+}
+
+/// Whether a certificate names no other name or key as its issuer.
+fn seems_root(certificate: &X509Certificate<'_>) -> bool {
+    let extensions = || certificate.extensions().iter().map(|it| it.parsed_extension());
+    let is_own = |id| {
+        extensions().any(|it| matches!(it, ParsedExtension::SubjectKeyIdentifier(own) if own == id))
+    };
+    certificate.subject().as_raw() == certificate.issuer().as_raw()
+        && extensions().all(|it| match it {
+            ParsedExtension::AuthorityKeyIdentifier(key) => {
+                key.key_identifier.as_ref().is_none_or(is_own)
+            }
+            _ => true,
+        })
 }
 
 /// Visits each issuer of the last certificate in `path`, and theirs. Like webpki, it uses each name and key once in a path.
+/// Returns `None` after too many steps.
 fn visit<'c>(
-    all: &'c [Option<X509Certificate<'c>>],
+    all: &'c [X509Certificate<'c>],
     path: &mut Vec<&'c X509Certificate<'c>>,
     visited: &mut Vec<usize>,
-) -> Result<(), Rejection> {
+) -> Option<()> {
     let Some(last) = path.last().copied().filter(|_| path.len() <= INTERMEDIATES_MAX) else {
-        return Ok(());
+        return Some(());
     };
     let identity = |it: &'c X509Certificate<'c>| (it.subject().as_raw(), it.public_key().raw);
-    for (at, issuer) in all.iter().enumerate().filter_map(|(at, it)| Some((at, it.as_ref()?))) {
+    for (at, issuer) in all.iter().enumerate() {
         if issuer.subject().as_raw() == last.issuer().as_raw()
             && path.iter().all(|it| identity(it) != identity(issuer))
         {
-            if visited.len() == STEPS_MAX {
-                return Err(Rejection::TooManyPaths);
-            }
-            visited.push(at);
+            (visited.len() < STEPS_MAX).then(|| visited.push(at))?;
             path.push(issuer);
             visit(all, path, visited)?;
             path.pop();
         }
     }
-    Ok(())
+    Some(())
 }

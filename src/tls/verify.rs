@@ -43,8 +43,6 @@ pub enum Rejection {
         "it is an X.509 certificate of version 1, which cannot name hosts; issue one with a subjectAltName"
     )]
     NamesNoHost,
-    #[error("its intermediate certificates form too many chains")]
-    TooManyPaths,
     #[error("{0}")]
     Unreadable(String),
 }
@@ -159,7 +157,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let issuers = &issuers::reachable(end_entity, intermediates)?;
+        let issuers = &issuers::reachable(end_entity, intermediates);
         // A certificate in the CA file needs no chain. The handshake signature still proves that the client has its
         // key.
         if self.trusted.certificates.contains(end_entity) {
@@ -251,7 +249,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let server_name = self.shared_name.as_ref().unwrap_or(server_name);
-        let issuers = &issuers::reachable(end_entity, intermediates)?;
+        let issuers = &issuers::reachable(end_entity, intermediates);
         match &self.chain {
             Chain::AnyServer => {}
             _ if self.trusted.certificates.contains(end_entity) => {
