@@ -11,7 +11,7 @@ use super::decode;
 use super::endpoints::{self, Page};
 use super::http::{Body, HeaderParser, Headers, Malformed, Request};
 use super::limits::{
-    HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, REQUEST_BYTES_MAX,
+    HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, PIPELINED_MAX, REQUEST_BYTES_MAX,
     RESPONSE_TIMEOUT_MS, SNAPSHOT_HEADER_BYTES_MAX,
 };
 use super::requests::{self, KeysOf, PendingRequest};
@@ -85,7 +85,7 @@ impl EtcdInbound {
         out: &mut Vec<u8>,
         into: &mut Vec<InboundEvent>,
     ) -> Result<(), PeerError> {
-        let mut input = chunk;
+        let (mut input, mut begun) = (chunk, 0);
         self.cluster = roster.cluster.id;
         loop {
             match &mut self.stage {
@@ -98,8 +98,9 @@ impl EtcdInbound {
                         self.stage = Stage::Over;
                         return Ok(());
                     }
-                    // A peer that keeps sending requests without reading would grow the output without limit.
-                    if out.len() > PAGE_BYTES_MAX {
+                    // A peer that keeps sending requests without reading would hold the thread, and grow the output.
+                    begun += 1;
+                    if begun > PIPELINED_MAX || out.len() > PAGE_BYTES_MAX {
                         return Err(PeerError::Frame("the answers before it are not read"));
                     }
                     self.requester = request.fields.id("X-Server-From").map(NodeId);

@@ -6,6 +6,8 @@ pub use crate::peer::compat::etcd_limits::*;
 pub const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of headers in a request or response. etcd sends about ten.
 pub const FIELDS_MAX: usize = 64;
+/// Maximum number of requests that begin in one read from a socket. etcd waits for each response.
+pub(super) const PIPELINED_MAX: usize = 4;
 
 /// Maximum size of a Raft message received from an etcd member. etcd has the same limit.
 pub const MESSAGE_BYTES_MAX: usize = 512 << 20;

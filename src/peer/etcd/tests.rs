@@ -628,7 +628,7 @@ fn connection_closes_on_oversized_requests_or_when_the_client_asks() {
     assert_eq!(serve(long(&head("POST /raft", length))), Ok(false));
     assert!(serve(long(&head("POST /leases", length))).is_err());
     assert!(serve(long(b"POST /raft HTTP/1.1\r\nContent-Length: 1000000\r\n\r\n")).is_err());
-    assert!(serve(b"GET /members HTTP/1.1\r\n\r\n".repeat(10_000)).is_err());
+    assert!(serve(b"GET /members HTTP/1.1\r\n\r\n".repeat(10)).is_err());
     assert_eq!(serve(head("GET /version", ("Connection", "keep-alive"))), Ok(false));
     assert_eq!(serve(head("GET /version", ("Connection", "close"))), Ok(true));
 }
