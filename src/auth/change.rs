@@ -200,7 +200,7 @@ impl Auth {
         }
         self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
         if self.is_enabled {
-            self.losses.note(&request.name, &ALL_KEYS, &Default::default());
+            self.losses.note(&request.name, &ALL_KEYS, &Default::default(), 1);
         }
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });

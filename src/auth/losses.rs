@@ -16,6 +16,8 @@ use super::rights::{Rights, Unions};
 const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
 /// Each check visits all such losses of its user, so further ones are copied.
 const LEFT_MAX: usize = if cfg!(test) { 2 } else { 8 };
+/// One change copies at most this many of their ranges for all users together.
+const ALL_COPIED_RANGES_MAX: usize = 16 << 10;
 
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -81,12 +83,19 @@ impl Losses {
     }
 
     /// Notes that `user` now has the rights `after`, and may have lost keys in the sorted ranges `doubted`.
-    pub(super) fn note(&mut self, user: &str, doubted: &Arc<[Interval]>, after: &Arc<Rights>) {
+    /// The same change concerns this many `users`.
+    pub(super) fn note(
+        &mut self,
+        user: &str,
+        doubted: &Arc<[Interval]>,
+        after: &Arc<Rights>,
+        users: usize,
+    ) {
         // Testing many ranges for each of many users would take longer than a needless check of the streams.
         if after.unreadable(doubted, COPIED_RANGES_MAX).is_none_or(|it| !it.is_empty()) {
             let mut lost = self.take(user);
             self.count += 1;
-            lost.note(doubted, after, self.count);
+            lost.note(doubted, after, self.count, users);
             self.users.insert(user.to_owned(), lost);
         }
     }
@@ -94,12 +103,12 @@ impl Losses {
     /// Notes that authentication is enabled. `users` are all users, each with its rights unless it is root.
     pub(super) fn note_enabled<'u>(
         &mut self,
-        users: impl Iterator<Item = (&'u str, Option<&'u Arc<Rights>>)>,
+        users: impl ExactSizeIterator<Item = (&'u str, Option<&'u Arc<Rights>>)>,
     ) {
-        let number = self.count + 1;
+        let (number, count) = (self.count + 1, users.len());
         let users = users.map(|(name, readable)| {
             let mut lost = self.take(name);
-            readable.into_iter().for_each(|it| lost.note(&ALL_KEYS, it, number));
+            readable.into_iter().for_each(|it| lost.note(&ALL_KEYS, it, number, count));
             (name.to_owned(), lost)
         });
         (self.users, self.count, self.enabled) = (users.collect(), number, number);
@@ -137,8 +146,11 @@ impl Losses {
 }
 
 impl Lost {
-    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, number: u64) {
-        let most = if self.left.len() < LEFT_MAX { COPIED_RANGES_MAX } else { usize::MAX };
+    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, number: u64, users: usize) {
+        let most = match self.left.len() < LEFT_MAX {
+            true => COPIED_RANGES_MAX,
+            false => COPIED_RANGES_MAX.max(ALL_COPIED_RANGES_MAX / users),
+        };
         match after.unreadable(doubted, most) {
             Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
             None => {
@@ -204,8 +216,17 @@ mod tests {
     fn large_loss_copies_no_ranges() {
         let (mut losses, readable) = (Losses::default(), rights(0b10101));
         losses.note_enabled([("u", Some(&readable))].into_iter());
-        losses.note("u", &ranges(0b10101).into(), &Arc::default());
+        losses.note("u", &ranges(0b10101).into(), &Arc::default(), 1);
         assert!(losses.users["u"].ranges.is_empty());
+    }
+
+    #[test]
+    fn series_of_large_losses_is_copied_only_for_few_users() {
+        for (users, is_copied) in [(1, true), (10_000, false)] {
+            let (mut losses, doubted) = (Losses::default(), ranges(0b10101).into());
+            (0..=LEFT_MAX).for_each(|_| losses.note("u", &doubted, &Arc::default(), users));
+            assert_eq!(!losses.users["u"].ranges.is_empty(), is_copied);
+        }
     }
 
     proptest! {
@@ -214,12 +235,13 @@ mod tests {
             // Whether authentication is enabled, and the keys that the user may read if it exists.
             states in prop::collection::vec((any::<bool>(), prop::option::of(0..1u8 << KEYS)), 1..8),
             checked in 0..8_usize,
+            users in prop::sample::select(vec![1, 10_000]),
         ) {
             let (mut losses, mut counts) = (Losses::default(), vec![0]);
             for [(was_enabled, before), (is_enabled, after)] in states.array_windows() {
                 let (before, now) = (ranges(before.unwrap_or(0)), rights(after.unwrap_or(0)));
                 match (was_enabled, is_enabled) {
-                    (true, true) => losses.note("u", &before.into(), &now),
+                    (true, true) => losses.note("u", &before.into(), &now, users),
                     (false, true) => losses.note_enabled(after.map(|_| ("u", Some(&now))).into_iter()),
                     (_, false) => {}
                 }

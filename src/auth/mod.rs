@@ -199,7 +199,7 @@ impl Auth {
             };
             if former.is_enabled && self.is_enabled && !same.as_ref().is_some_and(keeps_rights) {
                 let rights = same.as_ref().map(|it| it.rights.clone());
-                self.losses.note(name, &ALL_KEYS, &rights.unwrap_or_default());
+                self.losses.note(name, &ALL_KEYS, &rights.unwrap_or_default(), former.users.len());
             }
             if let Some(same) = same {
                 same.added = then.added;
@@ -399,7 +399,7 @@ impl Auth {
             let doubted = if user.is_root { &*ALL_KEYS } else { doubted };
             user.is_root = user.has_role(ROOT);
             if self.is_enabled && !user.is_root {
-                self.losses.note(name, doubted, &user.rights);
+                self.losses.note(name, doubted, &user.rights, names.len());
             }
         }
     }
