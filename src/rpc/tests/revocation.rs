@@ -217,6 +217,57 @@ fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
 }
 
 #[test]
+fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
+    const RANGES: usize = 200;
+    let mut world = World::new();
+    let key = |n: usize| format!("k{n:03}");
+    let mut add_role = |name: &str, ranges: Vec<(String, String)>| {
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.into() });
+        for (from, to) in ranges {
+            let perm = grant(Type::Read, &from, &to).perm;
+            let request = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
+            world.ok("Auth/RoleGrantPermission", &request);
+        }
+        for user in ["u", "v"] {
+            let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: name.into() };
+            world.ok("Auth/UserGrantRole", &request);
+        }
+    };
+    for (first, name) in ["even", "odd"].into_iter().enumerate() {
+        add_role(name, (first..RANGES).step_by(2).map(|n| (key(n), key(n + 1))).collect());
+    }
+    // With these, the unions of the two users do not fit into memory together.
+    add_role("many", (0..70).map(|n| (format!("m{n:02}"), String::new())).collect());
+    add_role("lost", (0..3).map(|n| (key(n), String::new())).collect());
+    // The check of all streams has reached half of them when the put is applied.
+    let streams = ["u", "v", "u", "v", "u", "v", "u", "v"].map(|user| {
+        world.token = world.fixture.log_in(user, user);
+        world.open("/etcdserverpb.Watch/Watch")
+    });
+    let (key, range_end) = (key(0).into(), key(RANGES).into());
+    let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    for stream in streams.repeat(1_000) {
+        world.user.message(&mut world.fixture, stream, &request, false);
+        world.fixture.turn();
+    }
+    world.settle();
+    world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "lost".into() });
+    propose_puts(&mut world, &["k005"]);
+    for _ in 0..100 {
+        let steps = world.fixture.server.core.node.applier.auth.check_steps();
+        world.fixture.turn();
+        let steps = world.fixture.server.core.node.applier.auth.check_steps() - steps;
+        assert!(steps < 200_000, "{steps}");
+        world.fixture.finish_log_write();
+    }
+    world.settle();
+    for [fed, denied] in streams.map(|it| world.watched(it)) {
+        assert_eq!((fed.len(), denied.len()), (1_000, 0));
+    }
+}
+
+#[test]
 fn watcher_that_catches_up_gets_no_event_before_its_stream_is_checked() {
     let mut world = World::new();
     // The scan of these changes ends after the revocation, and before the check reaches the last watcher.

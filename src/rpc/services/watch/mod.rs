@@ -11,6 +11,7 @@ pub use revocation::Access;
 use revocation::Denial;
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::IntoValues;
 use std::hash::BuildHasher;
@@ -100,9 +101,9 @@ struct Watching {
     slot: Option<WatcherSlot>,
     progress_notify: bool,
     bytes: u32,
-    /// If the stream has a user: the number of losses at the creation, and a copy of the keys, because the hub is borrowed
-    /// while it sends events.
-    guard: Option<Box<(u64, KeyRange)>>,
+    /// If the stream has a user: the number of losses at the creation or the last check, and a copy of the keys, because the hub
+    /// is borrowed while it sends events.
+    guard: Option<Box<(Cell<u64>, KeyRange)>>,
 }
 
 impl WatchCall {
@@ -393,7 +394,7 @@ impl Core {
             Err(reason) => return refused(reason),
         };
         let since = self.node.applier.auth.losses.count();
-        let guard = call.who.is_some().then(|| Box::new((since, range.clone())));
+        let guard = call.who.is_some().then(|| Box::new((Cell::new(since), range.clone())));
         if call.watchers.is_empty() {
             self.watch.revocations.streams.insert(stream);
         }
@@ -438,6 +439,7 @@ impl Core {
         let mut sink = StreamSink {
             connections,
             auth: &self.node.applier.auth,
+            check_steps: self.node.applier.auth.check_steps(),
             header: self.current_header(),
             woken: Vec::new(),
             denied: Vec::new(),
@@ -581,6 +583,8 @@ impl Core {
 struct StreamSink<'a> {
     connections: &'a mut Connections,
     auth: &'a Auth,
+    /// [`Auth::check_steps`] before the first event.
+    check_steps: usize,
     header: Header,
     /// Events for the internal watchers of lock and election calls.
     woken: Vec<LockEvents>,
@@ -631,6 +635,9 @@ impl StreamSink<'_> {
 
 impl Sink<StreamKey> for StreamSink<'_> {
     fn ready(&mut self, stream: StreamKey) -> bool {
+        if self.defers_check(stream) {
+            return false;
+        }
         let Some((connection, stream)) = self.connections.stream(stream) else { return false };
         let is_free = |call: &Call| !matches!(call, Call::Watch(call) if call.long.is_some());
         // Nothing is queued for a stream that is not ready. Its watchers become unsynced, and catch up from the

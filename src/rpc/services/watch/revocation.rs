@@ -26,6 +26,8 @@ const CHECKS_FACTOR_MAX: u64 = 25;
 /// Keys of this length count as one more check, and so do this many steps through the roles of a user.
 const CHECK_BYTES: usize = 4 << 10;
 const CHECK_STEPS: usize = 40;
+/// The checks before the events of one iteration may take this many steps.
+const EVENT_STEPS_MAX: usize = CHECKS_PER_TURN * CHECK_STEPS;
 
 /// The auth revision of a stream without a token. A token belongs to the user at its revision, and a certificate to any of its name.
 const BY_CERTIFICATE: u64 = u64::MAX;
@@ -58,7 +60,13 @@ impl Access {
 impl WatchCall {
     fn denies(&self, auth: &Auth, watching: &Watching) -> bool {
         match (&self.who, watching.guard.as_deref()) {
-            (Some(who), Some((since, range))) => auth.has_lost(who, *since, range.bounds()),
+            (Some(who), Some((since, range))) => {
+                let has_lost = auth.has_lost(who, since.get(), range.bounds());
+                if !has_lost {
+                    since.set(auth.losses.count());
+                }
+                has_lost
+            }
             _ => auth.losses.has_enabled(0),
         }
     }
@@ -73,6 +81,17 @@ pub(super) struct Denial {
 }
 
 impl StreamSink<'_> {
+    /// Whether the watchers of a stream must catch up later, because slow checks have used up this iteration.
+    #[inline]
+    pub(super) fn defers_check(&mut self, key: StreamKey) -> bool {
+        self.auth.losses.has_unchecked()
+            && self.auth.check_steps() - self.check_steps > EVENT_STEPS_MAX
+            && self.connections.stream(key).is_some_and(|(connection, stream)| {
+                let Some(Call::Watch(call)) = connection.calls.get(&stream) else { return false };
+                call.who.as_ref().is_some_and(|who| self.auth.losses.concerns(&who.user))
+            })
+    }
+
     /// Whether a watcher must not get its events, which begin at the revision `first`.
     #[inline]
     pub(super) fn denies(&mut self, to: Recipient<StreamKey>, first: impl FnOnce() -> i64) -> bool {
@@ -176,7 +195,10 @@ impl Core {
     ) -> Option<i64> {
         let (connection, stream) = connections.stream(key)?;
         let Some(Call::Watch(call)) = connection.calls.get(&stream) else {
+            let steps = self.node.applier.auth.check_steps();
             self.check_observer(connections, key);
+            let more = (self.node.applier.auth.check_steps() - steps) / CHECK_STEPS;
+            *checks = checks.saturating_sub(more);
             return None;
         };
         let auth = &self.node.applier.auth;
@@ -213,7 +235,8 @@ impl Core {
             return;
         };
         let losses = &self.node.applier.auth.losses;
-        let is_enabled_since = watching.guard.as_ref().is_some_and(|it| losses.has_enabled(it.0));
+        let is_enabled_since =
+            watching.guard.as_ref().is_some_and(|it| losses.has_enabled(it.0.get()));
         let has_certificate = call.who.as_ref().is_some_and(|who| who.revision == BY_CERTIFICATE);
         // A client with a certificate may have a password too, for which it could not get a token yet.
         let lacks_token = call.who.is_none() || (has_certificate && is_enabled_since);
