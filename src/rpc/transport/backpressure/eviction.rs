@@ -1,13 +1,11 @@
-//! Closes the connections that hold the most memory, if the process would otherwise run out of it.
+//! Closes connections of the clients that hold the most memory, if the process would otherwise run out of it.
 //!
 //! Every connection may hold some requests and responses, whatever the budget, or no call of a larger size could end. So
 //! enough clients that stop reading or sending can exhaust the memory, and waiting would not free it.
 
-use std::cmp::Reverse;
-
 use rustc_hash::FxHashMap;
 
-use crate::rpc::transport::connection::{ConnId, Connection, Protocol};
+use crate::rpc::transport::connection::{Connection, Protocol};
 use crate::rpc::{Server, limits};
 
 /// The part of a protocol's memory that counts as held. It changes in steps, so that an I/O worker seldom reports it.
@@ -34,6 +32,20 @@ impl Connection {
             + self.flows.bytes()
             + self.kept_requests.share.bytes()
     }
+}
+
+/// Orders connections, each with its client and its bytes. The next one is the largest of the client that then holds the most.
+fn in_closing_order<T: Ord>(mut held: Vec<(u64, usize, T)>) -> impl Iterator<Item = (usize, T)> {
+    held.sort_unstable();
+    let mut totals = FxHashMap::<u64, usize>::default();
+    let with_total = |(client, bytes, id)| {
+        let total = totals.entry(client).or_default();
+        *total += bytes;
+        (*total, bytes, id)
+    };
+    let mut order = Vec::from_iter(held.into_iter().map(with_total));
+    order.sort_unstable();
+    order.into_iter().rev().filter(|(_, bytes, _)| *bytes > 0).map(|(_, bytes, id)| (bytes, id))
 }
 
 impl Server {
@@ -68,11 +80,11 @@ impl Server {
         if held_bytes <= budget.held_bytes_max() {
             return;
         }
-        let mut held: Vec<(ConnId, usize)> = held.into_iter().collect();
-        held.sort_unstable_by_key(|(id, bytes)| Reverse((*bytes, *id)));
+        let share_of = |it: &Connection| (it.client.share(), held[&it.id], it.id);
+        let order = in_closing_order(self.connections.iter().map(share_of).collect());
         // The margin keeps this search from running in every turn.
         let mut excess = held_bytes - budget.held_bytes_max() / 8 * 7;
-        for (id, bytes) in held {
+        for (bytes, id) in order {
             let Some(connection) = self.connections.get(id).filter(|_| excess > 0) else { break };
             tracing::warn!(
                 client = connection.client.host(),
@@ -83,5 +95,16 @@ impl Server {
             self.abort(id);
             excess = excess.saturating_sub(bytes);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_with_many_small_connections_loses_them_before_another_loses_a_larger_one() {
+        let held = vec![(1, 30, 'a'), (1, 40, 'b'), (2, 50, 'c'), (1, 35, 'd'), (1, 0, 'e')];
+        assert_eq!(String::from_iter(in_closing_order(held).map(|(_, id)| id)), "bdca");
     }
 }
