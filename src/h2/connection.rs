@@ -71,6 +71,8 @@ pub struct Connection {
     pub(super) closed_streams: ClosedStreams,
     /// The highest stream the client has opened.
     pub(super) highest_stream: StreamId,
+    /// Its value at the last [`Connection::shrink_if_idle`].
+    pub(super) highest_stream_seen: StreamId,
     /// The bytes of recent input for each stream that it has opened.
     bytes_per_stream: usize,
     pub(super) events: VecDeque<Event>,
@@ -113,6 +115,7 @@ impl Connection {
             streams: Streams::default(),
             closed_streams: ClosedStreams::default(),
             highest_stream: StreamId(0),
+            highest_stream_seen: StreamId(0),
             bytes_per_stream: 0,
             events: VecDeque::new(),
             output,

@@ -137,6 +137,8 @@ pub(super) const OUTPUT_SPACE_BYTES_MIN: usize = 1_024;
 pub(super) const OUTPUT_BYTES_SOFT_MAX: usize = 64 << 10;
 /// Maximum capacity, in bytes, that a connection's buffer keeps once it is empty. A larger buffer is freed.
 pub(super) const BUFFER_BYTES_KEPT: usize = 64 << 10;
+/// The same for a connection on which no stream begins.
+pub(super) const IDLE_BUFFER_BYTES_KEPT: usize = 4 << 10;
 /// Maximum capacity, in events, that a connection's empty event queue keeps. A larger queue is freed.
 pub(super) const EVENTS_KEPT: usize = 1_024;
 /// Maximum number of stream IDs that a connection remembers after the server has reset those streams. Frames that still

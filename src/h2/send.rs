@@ -15,8 +15,8 @@ use super::error::{ErrorCode, Violation};
 use super::frame::{self, FrameHeader, HEADER_LEN, Kind, flags};
 use super::hpack::NO_DYNAMIC_TABLE;
 use super::limits::{
-    BUFFER_BYTES_KEPT, COPY_BYTES_MAX, FRAME_BYTES_MAX, OUTPUT_BYTES_SOFT_MAX,
-    OUTPUT_SPACE_BYTES_MIN, SHARED_BYTES_MIN,
+    BUFFER_BYTES_KEPT, COPY_BYTES_MAX, FRAME_BYTES_MAX, IDLE_BUFFER_BYTES_KEPT,
+    OUTPUT_BYTES_SOFT_MAX, OUTPUT_SPACE_BYTES_MIN, SHARED_BYTES_MIN,
 };
 use super::stream::{Ending, Signal, State, Stream};
 use super::vectored::Sink;
@@ -276,6 +276,19 @@ impl Connection {
         let events = self.events.capacity() * size_of::<super::Event>();
         let spare = self.output.buffer.capacity() - self.output.len() + self.streams.spare_bytes();
         block + self.partial.capacity() + self.heads.bytes + events + spare
+    }
+
+    /// Frees the room that a burst has left, if no stream has begun since the last call.
+    pub(crate) fn shrink_if_idle(&mut self) {
+        if std::mem::replace(&mut self.highest_stream_seen, self.highest_stream)
+            == self.highest_stream
+        {
+            self.events.shrink_to(2 * self.events.len());
+            self.streams.shrink();
+            if self.output.is_empty() && self.output.buffer.capacity() > IDLE_BUFFER_BYTES_KEPT {
+                self.output.clear();
+            }
+        }
     }
 
     /// The sent bytes that stay in memory, because they share a buffer with unsent ones.

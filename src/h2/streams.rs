@@ -44,6 +44,20 @@ impl Streams {
         (self.slab.capacity() - self.slab.len()) * size_of::<Stream>()
     }
 
+    /// Moves the streams into a smaller table, if few places are in use.
+    pub fn shrink(&mut self) {
+        if self.slab.capacity() <= 4 * self.len() + 16 {
+            return;
+        }
+        let mut ready = Vec::new();
+        while let Some(stream) = self.front_ready() {
+            ready.push(stream.id);
+            self.pop_ready();
+        }
+        std::mem::take(self).slab.into_iter().for_each(|(_, stream)| self.insert(stream));
+        ready.into_iter().for_each(|id| self.make_ready(id));
+    }
+
     pub fn insert(&mut self, stream: Stream) {
         let id = stream.id;
         let key = self.slab.insert(stream) as u32;

@@ -323,6 +323,28 @@ fn connections_with_long_unfinished_headers_are_closed_before_memory_runs_out() 
 }
 
 #[test]
+fn idle_connection_frees_the_room_of_a_burst_and_keeps_its_watch() {
+    for has_worker in [false, true] {
+        let mut flood = Flood::with_worker(2, has_worker);
+        (0..1_000).for_each(|_| flood.call(0, RANGE, &get("a")));
+        let watch = flood.stream(0, WATCH);
+        flood.repeat(watch, &create("a".to_owned()), 1);
+        (0..20).for_each(|_| flood.turn());
+        for _ in 0..4 {
+            flood.fixture.now_ms += limits::CONNECTION_TIMEOUT_SCAN_MS;
+            let now_ms = flood.fixture.now_ms;
+            flood.fixture.worker.iter_mut().for_each(|it| it.timeout(now_ms));
+            flood.turn();
+            flood.fixture.server.drain_dirty(&mut Vec::new());
+        }
+        assert_eq!(flood.fixture.server.connections.states.bytes(), 0);
+        flood.time(1, PUT, &put("a", vec![]));
+        flood.turn();
+        assert_eq!(flood.responses(watch).len(), 2);
+    }
+}
+
+#[test]
 fn chunks_of_a_range_stream_shrink_with_the_budget() {
     let mut flood = Flood::new(1);
     flood.fill(3_000, 1_000);

@@ -552,6 +552,8 @@ impl Connection {
             self.audited.shrink_to(capacity);
             self.gateway.shrink_to(capacity);
         }
+        self.own_h2().into_iter().for_each(h2::Connection::shrink_if_idle);
+        self.count_state();
     }
 
     fn uncount(&mut self, call: &mut Call) {

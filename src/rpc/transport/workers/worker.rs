@@ -157,12 +157,13 @@ impl IoWorker {
         let events = &self.outbox.events;
         self.outbox.is_urgent |= events.sent_bytes + events.received_bytes + events.list.len() > 0;
         for (id, connection) in &mut self.connections {
-            if let WireProtocol::Http2(h2) = &mut connection.protocol
-                && h2.next_timeout().is_some_and(|at_ms| at_ms <= now_ms)
-            {
+            let WireProtocol::Http2(h2) = &mut connection.protocol else { continue };
+            h2.shrink_if_idle();
+            if h2.next_timeout().is_some_and(|at_ms| at_ms <= now_ms) {
                 h2.timeout(now_ms);
                 connection.touch(*id, &mut self.dirty);
             }
+            connection.report_state(*id, &mut self.outbox);
         }
     }
 
@@ -186,6 +187,15 @@ impl WorkerConnection {
     fn touch(&mut self, id: ConnId, dirty: &mut Vec<ConnId>) {
         if !std::mem::replace(&mut self.is_dirty, true) {
             dirty.push(id);
+        }
+    }
+
+    #[inline]
+    fn report_state(&mut self, id: ConnId, outbox: &mut Outbox) {
+        let WireProtocol::Http2(h2) = &self.protocol else { return };
+        let state_bytes = held_state_bytes(h2.state_bytes());
+        if std::mem::replace(&mut self.state_bytes, state_bytes) != state_bytes {
+            outbox.push(id, WorkerEvent::State(state_bytes));
         }
     }
 
@@ -385,10 +395,7 @@ impl Endpoint for IoWorker {
                 usize::from(self.is_crowded && matches!(event, Event::Headers { .. }));
             self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
         }
-        let state_bytes = held_state_bytes(h2.state_bytes());
-        if std::mem::replace(&mut connection.state_bytes, state_bytes) != state_bytes {
-            self.outbox.push(id, WorkerEvent::State(state_bytes));
-        }
+        connection.report_state(id, &mut self.outbox);
         // The server's own pause would come several reads too late.
         if connection.new_calls >= self.calls_per_read {
             (connection.new_calls, connection.is_paused) = (0, true);
