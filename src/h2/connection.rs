@@ -159,6 +159,12 @@ impl Connection {
         self.bytes_per_stream
     }
 
+    /// The part of a header block that has arrived, and that is decoded with its end.
+    #[inline]
+    pub(crate) fn unfinished_header_bytes(&self) -> usize {
+        self.open_block.as_ref().map_or(0, |it| it.fragments.len())
+    }
+
     pub fn poll_event(&mut self) -> Option<Event> {
         let event = self.events.pop_front();
         // Connections are long-lived, so one burst of requests must not keep a large queue allocated.

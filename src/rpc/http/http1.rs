@@ -105,6 +105,10 @@ impl Connection {
         self.input_bytes
     }
 
+    pub(crate) fn unfinished_header_bytes(&self) -> usize {
+        if self.reading == Reading::Head { self.input.len() } else { 0 }
+    }
+
     pub fn output_len(&self) -> usize {
         self.output.len()
     }

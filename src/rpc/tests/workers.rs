@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest, WatchCancelRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use crate::rpc::{IoWorker, ListenerKind, limits};
+use crate::rpc::{IoWorker, ListenerKind, SizedReads, limits};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -42,6 +42,29 @@ fn filled() -> (Fixture, Peer) {
     fill(&mut fixture, 1);
     let peer = fixture.connect();
     (fixture, peer)
+}
+
+#[test]
+fn end_of_a_long_header_block_counts_as_all_its_bytes() {
+    for has_worker in [false, true] {
+        let mut fixture = Fixture::ready();
+        fixture.worker = has_worker.then(|| fixture.server.add_worker());
+        let mut peer = fixture.connect();
+        peer.send(&mut fixture, &frame(1, 0, 1, &[0x83]));
+        for _ in 0..20 {
+            peer.send(&mut fixture, &frame(9, 0, 1, &[0x90; 16_000]));
+            fixture.settle();
+        }
+        let unfinished = match &mut fixture.worker {
+            Some(worker) => worker.unfinished(peer.id),
+            None => fixture.server.unfinished(peer.id),
+        };
+        assert_eq!(unfinished.header_bytes, 320_001);
+        let (other, now_ms) = (fixture.connect(), fixture.now_ms);
+        fixture.endpoint().receive(peer.id, frame(9, 4, 1, &[]).into(), now_ms);
+        // The main thread measures the time of a read instead.
+        assert!(!has_worker || !fixture.endpoint().wants_read(other.id));
+    }
 }
 
 fn front(fixture: &mut Fixture) -> &mut IoWorker {

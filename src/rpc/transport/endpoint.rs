@@ -9,7 +9,7 @@ use super::connection::{Protocol, StreamKey};
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::traffic::client::Client;
-use crate::rpc::{ConnId, Server};
+use crate::rpc::{ConnId, Server, Unfinished};
 
 /// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +54,7 @@ pub(crate) trait SizedReads: Endpoint {
     fn calls_per_read(&self) -> usize;
     /// The recent input of an HTTP/2 connection for each call.
     fn bytes_per_call(&mut self, id: ConnId) -> Option<usize>;
+    fn unfinished(&mut self, id: ConnId) -> Unfinished;
 }
 
 impl SizedReads for Server {
@@ -63,6 +64,16 @@ impl SizedReads for Server {
 
     fn bytes_per_call(&mut self, id: ConnId) -> Option<usize> {
         Some(self.connections.get(id)?.own_h2()?.bytes_per_stream())
+    }
+
+    fn unfinished(&mut self, id: ConnId) -> Unfinished {
+        let Some(connection) = self.connections.get(id) else { return Unfinished::default() };
+        let header_bytes = match &connection.protocol {
+            Protocol::Http2(h2) => h2.unfinished_header_bytes(),
+            Protocol::Http1(http1) => http1.unfinished_header_bytes(),
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => 0,
+        };
+        Unfinished { header_bytes, body_bytes: connection.buffered_bytes }
     }
 }
 

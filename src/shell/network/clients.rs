@@ -158,7 +158,15 @@ impl Clients {
         connection.read_bytes_max.set(bytes_max);
         let bytes_per_call = per_call.unwrap_or(bytes);
         let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
-        let read = LastRead { at_us, took_us, bytes, bytes_per_call, ..connection.last_read.get() };
+        let unfinished = endpoint.unfinished(connection.id());
+        let read = LastRead {
+            at_us,
+            took_us,
+            bytes,
+            bytes_per_call,
+            unfinished,
+            ..connection.last_read.get()
+        };
         connection.last_read.set(read.with_credit());
         self.wake.notify();
     }
@@ -276,7 +284,7 @@ impl Clients {
         self.is_contended.set(!ready.is_empty());
         self.round.set(self.round.get() + u64::from(!ready.is_empty()));
         // The readers run in the order in which they are woken.
-        for (last_read, connection) in in_reading_order(ready) {
+        for (last_read, connection) in in_reading_order(ready, self.round.get()) {
             connection.last_read.set(last_read);
             connection.round.set(self.round.get());
             connection.resume();

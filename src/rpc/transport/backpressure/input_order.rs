@@ -14,7 +14,17 @@ const FULL_READS_MAX: usize = 400;
 const READ_GROWTH_MAX: usize = 4;
 /// A call of up to this many bytes takes a few microseconds to decode.
 const SMALL_CALL_BYTES: usize = 512;
-const KINDS: usize = 5;
+/// Unfinished headers or bodies of these sizes can take about [`READ_US`] once their last byte arrives.
+const SHORT_HEADER_BYTES: usize = 8 << 10;
+const SHORT_BODY_BYTES: usize = 64 << 10;
+const KINDS: usize = 6;
+
+/// The input of a socket that is buffered, and that a read of one more byte can make the server decode.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Unfinished {
+    pub header_bytes: usize,
+    pub body_bytes: usize,
+}
 
 /// The last read of a socket.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,6 +36,7 @@ pub(crate) struct LastRead {
     pub took_us: u64,
     pub bytes: usize,
     pub bytes_per_call: usize,
+    pub unfinished: Unfinished,
     /// The calls of its short reads, less those of its long ones since.
     pub credit: usize,
     /// The sockets of its kind that were waiting when it was last resumed.
@@ -48,8 +59,12 @@ impl LastRead {
         if self.bytes == 0 {
             return KINDS - 1;
         }
-        2 * usize::from(self.bytes_per_call > SMALL_CALL_BYTES)
-            + usize::from(self.credit > limits::FEW_CALLS)
+        if self.unfinished.header_bytes > SHORT_HEADER_BYTES {
+            return KINDS - 2;
+        }
+        let is_large =
+            self.bytes_per_call > SMALL_CALL_BYTES || self.unfinished.body_bytes > SHORT_BODY_BYTES;
+        2 * usize::from(is_large) + usize::from(self.credit > limits::FEW_CALLS)
     }
 
     /// The size of the read after a pause. `usual_bytes` of any input take about [`READ_US`].
@@ -69,9 +84,11 @@ impl LastRead {
 /// shared the processor. So cheap input passes expensive input, but no socket waits longer than one pass over all of them.
 ///
 /// The sockets with small calls and the others have one such order each, and alternate. So do those with and without credit.
-/// Otherwise 200 small calls a second would be more than an equal share among thousands of sockets.
+/// Otherwise 200 small calls a second would be more than an equal share among thousands of sockets. One read can take
+/// a whole turn, so the first kind changes with the number of the `turn`.
 pub(crate) fn in_reading_order<T>(
     sockets: Vec<(LastRead, T)>,
+    turn: u64,
 ) -> impl Iterator<Item = (LastRead, T)> {
     let count = sockets.len() as u64;
     let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
@@ -81,6 +98,9 @@ pub(crate) fn in_reading_order<T>(
     take_turns(&mut sockets, LastRead::kind);
     let mut waiting = [0; KINDS];
     sockets.iter().for_each(|(_, last, _)| waiting[last.kind()] += 1);
+    let kinds = waiting.iter().filter(|it| **it > 0).count();
+    sockets[..kinds].sort_by_key(|(_, last, _)| last.kind());
+    sockets[..kinds].rotate_left(turn.checked_rem(kinds as u64).unwrap_or(0) as usize);
     let counted = move |last: LastRead| LastRead { waiting: waiting[last.kind()], ..last };
     sockets.into_iter().map(move |(_, last, socket)| (counted(last), socket))
 }
@@ -105,7 +125,7 @@ mod tests {
         let (mut now_us, mut waits) = (0, vec![(0, 0); sockets.len()]);
         for turn in 0..400 {
             let end_us = now_us + 6_000;
-            for (_, at) in in_reading_order(reads.iter().copied().zip(0..).collect()) {
+            for (_, at) in in_reading_order(reads.iter().copied().zip(0..).collect(), turn as u64) {
                 let (last, longest) = &mut waits[at];
                 // All sockets are new at first, and then each must be read once.
                 *longest = if turn < 100 { 0 } else { (turn - *last).max(*longest) };
@@ -152,7 +172,7 @@ mod tests {
         for (took_us, full) in [(0, 4_000), (250, 40_000)] {
             let read = |credit| LastRead { bytes: 40_000, took_us, credit, ..LastRead::default() };
             let sockets = [vec![(read(0), full / 10); 4_000], vec![(read(100), full)]].concat();
-            for (last, expected) in in_reading_order(sockets) {
+            for (last, expected) in in_reading_order(sockets, 0) {
                 assert_eq!(last.next_bytes(4_000), expected);
             }
         }
@@ -166,7 +186,7 @@ mod tests {
                 let (client, bytes) = (at % clients, bytes_per_call);
                 LastRead { client, at_us: at, bytes, bytes_per_call, ..LastRead::default() }
             };
-            let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
+            let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect(), 0);
             assert!(order.take(2).any(|(_, at)| at == 999));
         }
     }
@@ -180,7 +200,7 @@ mod tests {
         for (long_reads, passes) in [(20, true), (40, false)] {
             let modest = after(999, &[vec![1; 1_000], vec![32; long_reads]].concat());
             let flood = (0..999).map(|at| (after(at, &[1, 1, 1 + 31 * (at as usize % 2)]), at));
-            let order = in_reading_order(flood.chain([(modest, 999)]).collect());
+            let order = in_reading_order(flood.chain([(modest, 999)]).collect(), 0);
             assert_eq!(order.take(2).any(|(_, at)| at == 999), passes);
         }
     }
@@ -191,7 +211,19 @@ mod tests {
             |at| LastRead { at_us: at, bytes: 150, bytes_per_call: 150, ..LastRead::default() };
         let new = LastRead { at_us: 5_000, ..LastRead::default() };
         let sockets = (0..5_000).map(read).chain([new]).zip(0..).collect();
-        assert!(in_reading_order::<u32>(sockets).take(2).any(|(_, at)| at == 5_000));
+        assert!(in_reading_order::<u32>(sockets, 0).take(2).any(|(_, at)| at == 5_000));
+    }
+
+    #[test]
+    fn small_call_is_first_in_one_of_two_turns_beside_much_unfinished_input() {
+        let modest = LastRead { at_us: 5_000, bytes: 9, bytes_per_call: 9, ..LastRead::default() };
+        for (header_bytes, body_bytes) in [(500_000, 0), (0, 500_000)] {
+            let unfinished = Unfinished { header_bytes, body_bytes };
+            let flood = (1..600).map(|client| LastRead { client, at_us: 0, unfinished, ..modest });
+            let sockets = Vec::from_iter(flood.chain([modest]).map(|it| (it, it.client)));
+            let first = |turn| in_reading_order(sockets.clone(), turn).next().unwrap().1;
+            assert_eq!([6, 7].map(first), [0, 1]);
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::rpc::streaming::read_job::ReadJobQueue;
 use crate::rpc::transport::backpressure::eviction::held_state_bytes;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
-use crate::rpc::{ConnId, Endpoint, ListenerKind, SizedReads, encode, limits};
+use crate::rpc::{ConnId, Endpoint, ListenerKind, SizedReads, Unfinished, encode, limits};
 
 /// The state of an I/O worker, which is an additional thread that serves client connections. The worker handles HTTP/2
 /// framing, and reads the store to produce large responses. The main thread makes all decisions about the calls.
@@ -324,6 +324,14 @@ impl SizedReads for IoWorker {
         let WireProtocol::Http2(h2) = &self.connections.get(&id)?.protocol else { return None };
         Some(h2.bytes_per_stream())
     }
+
+    fn unfinished(&mut self, id: ConnId) -> Unfinished {
+        let header_bytes = match self.connections.get(&id).map(|it| &it.protocol) {
+            Some(WireProtocol::Http2(h2)) => h2.unfinished_header_bytes(),
+            _ => 0,
+        };
+        Unfinished { header_bytes, body_bytes: 0 }
+    }
 }
 
 impl Endpoint for IoWorker {
@@ -389,7 +397,10 @@ impl Endpoint for IoWorker {
             return self.outbox.push(id, WorkerEvent::Bytes(input));
         };
         self.outbox.events.received_bytes += input.len();
+        let unfinished = h2.unfinished_header_bytes();
         connection.is_closing |= h2.receive(input, now_ms).is_err();
+        // A header block is decoded with its last byte.
+        self.outbox.input_bytes += unfinished.saturating_sub(h2.unfinished_header_bytes());
         while let Some(event) = h2.poll_event() {
             connection.new_calls +=
                 usize::from(self.is_crowded && matches!(event, Event::Headers { .. }));
