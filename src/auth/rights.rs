@@ -1,7 +1,7 @@
 //! A user's rights, which are the union of the permissions of its roles.
 //!
 //! Users share the merged permissions of each role, because a role can have thousands of both ranges and users. So a check
-//! searches the roles, in one *step* for each role and each range that it passes. That is slow for many roles, or for a range
+//! searches the roles, in a few *steps* for each role and each range that it passes. That is slow for many roles, or for a range
 //! that is joined from many. Once such checks have taken as long as merging the roles would, they are merged. So checks take at
 //! most about twice as long as the better of both ways, however few of these unions [`Unions`] can keep.
 
@@ -15,6 +15,8 @@ use super::permissions::{Interval, Permissions, Right, difference};
 const FREE_STEPS: usize = if cfg!(test) { 2 } else { 32 };
 /// Merging an interval takes about as long as this many steps.
 const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
+/// A search in a role takes one more step for each doubling beyond this many intervals.
+const CACHED_INTERVALS: usize = if cfg!(test) { 64 } else { 16 };
 /// The most intervals that [`Unions`] keeps, unless one union has more. They take 8 MiB.
 const KEPT_INTERVALS_MAX: usize = if cfg!(test) { 64 } else { 128 << 10 };
 /// The memory of a union without its intervals, in their size.
@@ -27,6 +29,8 @@ pub(super) type Reach<'a> = Option<Option<&'a [u8]>>;
 #[derive(Default)]
 pub(super) struct Rights {
     roles: Vec<Permissions>,
+    /// The steps of looking a key up in all `roles`.
+    key_steps: usize,
     /// The steps of merging `roles`.
     merge_steps: usize,
     /// The steps of the checks since the last union, and that union while it is kept.
@@ -40,7 +44,14 @@ impl FromIterator<Permissions> for Rights {
     fn from_iter<I: IntoIterator<Item = Permissions>>(roles: I) -> Rights {
         let roles = Vec::from_iter(roles);
         let merge_steps = roles.iter().map(|it| 1 + MERGE_STEPS * it.intervals()).sum();
-        Rights { roles, merge_steps, state: Mutex::default() }
+        let of_role =
+            |it: &Permissions| 1 + (it.intervals() / CACHED_INTERVALS).max(1).ilog2() as usize;
+        Rights {
+            key_steps: roles.iter().map(of_role).sum(),
+            roles,
+            merge_steps,
+            state: Mutex::default(),
+        }
     }
 }
 
@@ -112,7 +123,7 @@ impl Rights {
         steps: &mut usize,
     ) -> Result<Reach<'_>, Exhausted> {
         let mut farthest = |key: &[u8]| {
-            *steps = steps.checked_sub(self.roles.len()).ok_or(Exhausted)?;
+            *steps = steps.checked_sub(self.key_steps).ok_or(Exhausted)?;
             let ends = self.roles.iter().filter_map(|it| it.permitted_until(right, key));
             Ok(ends.max_by_key(|end| (end.is_none(), *end)))
         };
