@@ -40,6 +40,8 @@ pub(super) struct CatchUp {
     /// Total bytes of small responses that were sent to unsynced watchers although their stream's send buffer was full.
     /// Reset whenever a scan of past changes starts sending its events.
     small_bytes: usize,
+    /// No such responses are sent in this call.
+    is_strict: bool,
 }
 
 struct CatchUpScan {
@@ -160,6 +162,17 @@ impl<S: Copy> WatchHub<S> {
         reader: Reader<'_>,
         sink: &mut dyn Sink<S>,
     ) -> Result<bool, MvccError> {
+        self.catch_up_with(reader, sink, false)
+    }
+
+    /// With `is_strict`, a stream that is not ready gets no small response either.
+    pub(crate) fn catch_up_with(
+        &mut self,
+        reader: Reader<'_>,
+        sink: &mut dyn Sink<S>,
+        is_strict: bool,
+    ) -> Result<bool, MvccError> {
+        self.scans.is_strict = is_strict;
         let is_notified = self.notified >= reader.revisions().current;
         if self.unsynced == 0 {
             // The queue and the scans can hold only stale handles now, so free their memory.
@@ -372,7 +385,7 @@ impl<S: Copy> WatchHub<S> {
             return Ok((true, bytes_max));
         };
         if !is_ready {
-            if bytes > SMALL_BYTES {
+            if bytes > SMALL_BYTES || self.scans.is_strict {
                 return Ok(NOTHING);
             }
             self.scans.small_bytes += bytes;

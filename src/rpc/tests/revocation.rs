@@ -239,8 +239,8 @@ fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
     // With these, the unions of the two users do not fit into memory together.
     add_role("many", (0..70).map(|n| (format!("m{n:02}"), String::new())).collect());
     add_role("lost", (0..3).map(|n| (key(n), String::new())).collect());
-    // The check of all streams has reached half of them when the put is applied.
-    let streams = ["u", "v", "u", "v", "u", "v", "u", "v"].map(|user| {
+    // The check of all streams needs several more iterations after the put is applied.
+    let streams = ["u", "v", "u", "v", "u", "v", "u", "v", "u", "v", "u", "v"].map(|user| {
         world.token = world.fixture.log_in(user, user);
         world.open("/etcdserverpb.Watch/Watch")
     });

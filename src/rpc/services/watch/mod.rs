@@ -458,8 +458,10 @@ impl Core {
         if let Some((_, backlog)) = read {
             self.watch.hub.take_back(backlog.map_err(MvccError::into_corruption)?, &mut sink);
         }
-        self.watch.is_behind =
-            self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
+        // Even a small response may need a slow check of its permission.
+        let is_strict = applier.auth.losses.has_unchecked();
+        let is_behind = self.watch.hub.catch_up_with(reader, &mut sink, is_strict);
+        self.watch.is_behind = is_behind.map_err(MvccError::into_corruption)?;
         // Other results may be ready too, and only one was taken.
         self.watch.is_behind |= has_read || !self.watch.ended.is_empty();
         let StreamSink { woken, denied, sent, long, ordered, .. } = sink;
