@@ -27,6 +27,8 @@ enum Held {
 #[derive(Default)]
 struct Recorder {
     blocked: HashSet<u64>,
+    /// Whether one response blocks its stream.
+    is_narrow: bool,
     /// The responses that wait on each stream, as (watch ID, revision, events). The first is too large to encode at
     /// once, and the others are queued behind it.
     held: BTreeMap<u64, Vec<(i64, i64, Held)>>,
@@ -55,6 +57,7 @@ impl Sink<u64> for Recorder {
         );
         let response = WatchResponse::decode(&events.concat()[..]).unwrap();
         assert_eq!(response.events.len(), events.len());
+        self.blocked.extend(self.is_narrow.then_some(stream));
         match self.held.get_mut(&stream) {
             Some(held) => held.push((id, revision, Held::Events(response.events))),
             None => self.sent.entry((stream, id)).or_default().push((revision, response.events)),
@@ -372,6 +375,22 @@ fn watch_of(id: i64, key: &'static str, start_revision: i64) -> NewWatcher<u64> 
         no_delete: false,
         prev_kv: false,
         fragment: false,
+    }
+}
+
+#[test]
+fn stream_that_is_not_ready_gets_small_responses_unless_the_call_is_strict() {
+    for (is_strict, responses) in [(false, 3), (true, 1)] {
+        let mut bench = Bench::new(5);
+        let revision = bench.fixture.put("a", "1");
+        (bench.hub, bench.sink.is_narrow, bench.sink.ordered) =
+            (WatchHub::new(revision), true, None);
+        (1..=3).for_each(|id| _ = bench.hub.create(watch_of(id, "a", revision), revision));
+        bench.hub.catch_up_with(bench.fixture.reader(), &mut bench.sink, is_strict).unwrap();
+        assert_eq!(bench.sink.sent.len(), responses);
+        (bench.sink.is_narrow, bench.sink.blocked) = (false, HashSet::new());
+        while bench.hub.catch_up(bench.fixture.reader(), &mut bench.sink).unwrap() {}
+        assert_eq!(Vec::from_iter(bench.sink.sent.values().map(Vec::len)), [1; 3]);
     }
 }
 
