@@ -244,10 +244,10 @@ fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
         world.token = world.fixture.log_in(user, user);
         world.open("/etcdserverpb.Watch/Watch")
     });
-    let (key, range_end) = (key(0).into(), key(RANGES).into());
-    let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    for stream in streams.repeat(1_000) {
+    for (n, stream) in streams.repeat(1_000).into_iter().enumerate() {
+        let (key, range_end) = (format!("{}{n}", key(0)).into(), key(RANGES).into());
+        let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         world.user.message(&mut world.fixture, stream, &request, false);
         world.fixture.turn();
     }
