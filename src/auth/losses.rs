@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -18,8 +18,6 @@ const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
 const LEFT_MAX: usize = if cfg!(test) { 2 } else { 8 };
 /// One change copies at most this many of their ranges for all users together.
 const ALL_COPIED_RANGES_MAX: usize = 16 << 10;
-/// Such a loss remembers this many ranges whose check was slow, because many watchers and observers have the same range.
-const COVERED_RANGES_MAX: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -43,30 +41,13 @@ struct Left {
     number: u64,
     doubted: Arc<[Interval]>,
     rights: Arc<Rights>,
-    /// Some ranges that `rights` cover. The lock only keeps [`super::Auth`] `Sync`.
-    covered: Mutex<Vec<Interval>>,
 }
 
 impl Left {
-    fn new(number: u64, doubted: Arc<[Interval]>, rights: Arc<Rights>) -> Left {
-        Left { number, doubted, rights, covered: Mutex::default() }
-    }
-
-    fn has_lost(&self, unions: &Unions, range @ (start, end): &Interval) -> bool {
+    fn has_lost(&self, unions: &Unions, (start, end): &Interval) -> bool {
         let first = self.doubted.partition_point(|(_, end)| !ends_after(end, start));
-        if !self.doubted.get(first).is_some_and(|(from, _)| ends_after(end, from)) {
-            return false;
-        }
-        let mut covered = self.covered.lock().unwrap_or_else(PoisonError::into_inner);
-        if covered.contains(range) {
-            return false;
-        }
-        let steps = unions.steps();
-        let is_covered = self.rights.cover(unions, Right::Read, start, end.as_deref());
-        if is_covered && unions.steps() > steps && covered.len() < COVERED_RANGES_MAX {
-            covered.push(range.clone());
-        }
-        !is_covered
+        self.doubted.get(first).is_some_and(|(from, _)| ends_after(end, from))
+            && !self.rights.cover(unions, Right::Read, start, end.as_deref())
     }
 }
 
@@ -135,9 +116,11 @@ impl Losses {
 
     fn take(&mut self, user: &str) -> Lost {
         self.users.remove(user).unwrap_or_else(|| {
-            let all = self
-                .has_enabled(0)
-                .then(|| Left::new(self.enabled, ALL_KEYS.clone(), Arc::default()));
+            let all = self.has_enabled(0).then(|| Left {
+                number: self.enabled,
+                doubted: ALL_KEYS.clone(),
+                rights: Arc::default(),
+            });
             Lost { left: all.into_iter().collect(), ..Lost::default() }
         })
     }
@@ -170,7 +153,9 @@ impl Lost {
         };
         match after.unreadable(doubted, most) {
             Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
-            None => self.left.push(Left::new(number, doubted.clone(), after.clone())),
+            None => {
+                self.left.push(Left { number, doubted: doubted.clone(), rights: after.clone() })
+            }
         }
     }
 
@@ -233,21 +218,6 @@ mod tests {
         losses.note_enabled([("u", Some(&readable))].into_iter());
         losses.note("u", &ranges(0b10101).into(), &Arc::default(), 1);
         assert!(losses.users["u"].ranges.is_empty());
-    }
-
-    #[test]
-    fn slow_check_of_a_covered_range_is_not_repeated() {
-        let mut losses = Losses::default();
-        losses.note("u", &ranges(0b10101).into(), &rights(0b10101), 1);
-        let check = |(from, to): (u8, u8)| {
-            let unions = Unions::default();
-            (losses.has_lost(&unions, "u", || range(from, to), 0), unions.steps() > 0)
-        };
-        let outcomes = [(0, 1), (0, 1), (2, 3), (0, 2), (0, 2)].map(check);
-        assert_eq!(
-            outcomes,
-            [(false, true), (false, false), (false, true), (true, true), (true, true)]
-        );
     }
 
     #[test]

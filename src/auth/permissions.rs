@@ -50,11 +50,16 @@ impl Permissions {
         }
     }
 
-    pub(super) fn union(all: &[Permissions]) -> Permissions {
+    /// Returns the union of `all`, and those of its intervals that are joined from at least `parts_min`.
+    pub(super) fn union(all: &[Permissions], parts_min: usize) -> (Permissions, Permissions) {
         let of = |part: fn(&Permissions) -> &Intervals| {
-            Intervals::of(all.iter().flat_map(|it| part(it).0.iter().cloned()).collect())
+            let merged = merge(all.iter().flat_map(|it| part(it).0.iter().cloned()).collect());
+            let long = merged.iter().filter(|(_, parts)| *parts >= parts_min);
+            let long = Intervals(long.map(|(it, _)| it.clone()).collect());
+            (Intervals(merged.into_iter().map(|(it, _)| it).collect()), long)
         };
-        Permissions { read: of(|it| &it.read), write: of(|it| &it.write) }
+        let (read, write) = (of(|it| &it.read), of(|it| &it.write));
+        (Permissions { read: read.0, write: write.0 }, Permissions { read: read.1, write: write.1 })
     }
 
     pub(super) fn intervals(&self) -> usize {
@@ -136,32 +141,28 @@ pub(super) fn difference(
 #[derive(Clone, Default)]
 struct Intervals(Arc<[Interval]>);
 
-impl Intervals {
-    fn of(mut intervals: Vec<Interval>) -> Intervals {
-        // A stable sort is fast for lists that are sorted in parts.
-        intervals.sort();
-        let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
-        for (start, end) in intervals {
-            match merged.last_mut() {
-                // An unbounded interval covers all that start later.
-                Some((_, None)) => break,
-                // Merge intervals that only touch, too, so that `contain` never has to look at more than one.
-                Some((_, Some(last_end))) if start <= *last_end => match end {
-                    Some(end) => {
-                        if end > *last_end {
-                            *last_end = end;
-                        }
-                    }
-                    None => {
-                        if let Some((_, last_end)) = merged.last_mut() {
-                            *last_end = None;
-                        }
-                    }
-                },
-                _ => merged.push((start, end)),
+/// Sorts intervals, and joins those that overlap or touch. Returns each with the number of its parts.
+fn merge(mut intervals: Vec<Interval>) -> Vec<(Interval, usize)> {
+    // A stable sort is fast for lists that are sorted in parts.
+    intervals.sort();
+    let mut merged: Vec<(Interval, usize)> = Vec::with_capacity(intervals.len());
+    for (start, end) in intervals {
+        match merged.last_mut() {
+            Some(((_, last), parts)) if last.as_ref().is_none_or(|last| start <= *last) => {
+                *parts += 1;
+                if last.is_some() && (end.is_none() || end > *last) {
+                    *last = end;
+                }
             }
+            _ => merged.push(((start, end), 1)),
         }
-        Intervals(merged.into())
+    }
+    merged
+}
+
+impl Intervals {
+    fn of(intervals: Vec<Interval>) -> Intervals {
+        Intervals(merge(intervals).into_iter().map(|(it, _)| it).collect())
     }
 
     /// Returns the interval that contains `key`.

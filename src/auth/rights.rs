@@ -4,10 +4,12 @@
 //! searches the roles, in a few *steps* for each role and each range that it passes. That is slow for many roles, or for a range
 //! that is joined from many. Once such checks have taken as long as merging the roles would, they are merged. So checks take at
 //! most about twice as long as the better of both ways, however few of these unions [`Unions`] can keep.
+//!
+//! The ranges of a union that are joined from many are few, and stay after it is dropped. So no check passes many ranges again.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use super::permissions::{Interval, Permissions, Right, difference};
 
@@ -19,6 +21,8 @@ const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
 const CACHED_INTERVALS: usize = if cfg!(test) { 64 } else { 16 };
 /// The most intervals that [`Unions`] keeps, unless one union has more. They take 8 MiB.
 const KEPT_INTERVALS_MAX: usize = if cfg!(test) { 64 } else { 128 << 10 };
+/// A range that is joined from this many stays with its user.
+const JOINED_PARTS_MIN: usize = if cfg!(test) { 3 } else { 16 };
 /// The memory of a union without its intervals, in their size.
 const UNION_INTERVALS: usize = 2;
 
@@ -35,6 +39,8 @@ pub(super) struct Rights {
     merge_steps: usize,
     /// The steps of the checks since the last union, and that union while it is kept.
     state: Mutex<(usize, Weak<Permissions>)>,
+    /// The ranges of the first union that are joined from many.
+    joined: OnceLock<Permissions>,
 }
 
 /// A search has used up its steps.
@@ -51,6 +57,7 @@ impl FromIterator<Permissions> for Rights {
             roles,
             merge_steps,
             state: Mutex::default(),
+            joined: OnceLock::new(),
         }
     }
 }
@@ -73,6 +80,9 @@ impl Rights {
         then: impl FnOnce(Reach<'_>) -> T,
     ) -> T {
         if let Ok(reach) = self.search(right, (key, enough), &mut { FREE_STEPS }) {
+            return then(reach);
+        }
+        if let reach @ Some(_) = self.joined.get().and_then(|it| it.permitted_until(right, key)) {
             return then(reach);
         }
         let mut state = lock(&self.state);
@@ -98,7 +108,9 @@ impl Rights {
     pub fn union(&self, unions: &Unions) -> Arc<Permissions> {
         let mut state = lock(&self.state);
         state.1.upgrade().unwrap_or_else(|| {
-            let union = Arc::new(Permissions::union(&self.roles));
+            let (union, joined) = Permissions::union(&self.roles, JOINED_PARTS_MIN);
+            self.joined.get_or_init(|| joined);
+            let union = Arc::new(union);
             *state = (0, Arc::downgrade(&union));
             unions.steps.fetch_add(self.merge_steps, Relaxed);
             unions.keep(union.clone());
@@ -220,6 +232,18 @@ mod tests {
         assert!(unions.steps() <= 10_000 * 2 * 3, "{}", unions.steps());
     }
 
+    #[test]
+    fn joined_range_is_not_searched_again_after_its_union_is_dropped() {
+        let rights = interleaved(2, 200);
+        rights.union(&Unions::default());
+        let unions = Unions::default();
+        for start in 1..200 {
+            assert!(rights.cover(&unions, Right::Read, &[start], Some(&[200])));
+            assert!(!rights.cover(&unions, Right::Read, &[start], Some(&[201])));
+        }
+        assert_eq!(unions.steps(), 0);
+    }
+
     proptest! {
         // Few cases have a range across roles.
         #![proptest_config(ProptestConfig::with_cases(20_000))]
@@ -232,8 +256,9 @@ mod tests {
             let rights = Rights::from_iter(roles.iter().map(|it| Permissions::of(it.iter())));
             let (one, unions) = (Permissions::of(roles.iter().flatten()), Unions::default());
             let Permission { key, range_end, .. } = asked;
-            // The later checks use the union.
-            for right in [Right::Read, Right::Write].repeat(8) {
+            // The later checks use the union, and the last ones what stays of it.
+            for (nth, right) in [Right::Read, Right::Write].repeat(10).into_iter().enumerate() {
+                lock(&unions.kept).0.retain(|_| nth < 16);
                 let is_covered = rights.cover(&unions, right, &key, checked_end(&key, &range_end));
                 prop_assert_eq!(is_covered, one.permit(right, &key, &range_end));
                 prop_assert_eq!(rights.permitted_until(right, &key), one.permitted_until(right, &key));
