@@ -71,6 +71,11 @@ impl Losses {
         self.has_enabled(0) || self.users.contains_key(user)
     }
 
+    /// Whether a check for the losses of `user` may have to search its roles.
+    pub fn may_search_roles(&self, user: &str) -> bool {
+        self.users.get(user).is_some_and(|it| !it.left.is_empty())
+    }
+
     /// Forgets the first `checked` losses, for which all streams have been checked.
     pub fn forget(&mut self, checked: u64) {
         self.checked = checked;

@@ -216,44 +216,31 @@ fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
     }
 }
 
-#[test]
-fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
-    const RANGES: usize = 200;
+/// The users `u` and `v` have so many roles that their unions do not fit into memory together. Two roles permit `k5`.
+fn with_many_roles() -> (World, [String; 2]) {
     let mut world = World::new();
-    let key = |n: usize| format!("k{n:03}");
-    let mut add_role = |name: &str, ranges: Vec<(String, String)>| {
-        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.into() });
-        for (from, to) in ranges {
-            let perm = grant(Type::Read, &from, &to).perm;
-            let request = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
+    for (name, keys) in (0..100).map(|n| (format!("r{n}"), n..n + 1)).chain([("lost".into(), 4..7)])
+    {
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() });
+        for n in keys {
+            let perm = grant(Type::Read, &format!("k{n}/"), &format!("k{n}0")).perm;
+            let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
             world.ok("Auth/RoleGrantPermission", &request);
         }
         for user in ["u", "v"] {
-            let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: name.into() };
+            let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: name.clone() };
             world.ok("Auth/UserGrantRole", &request);
         }
-    };
-    for (first, name) in ["even", "odd"].into_iter().enumerate() {
-        add_role(name, (first..RANGES).step_by(2).map(|n| (key(n), key(n + 1))).collect());
     }
-    // With these, the unions of the two users do not fit into memory together.
-    add_role("many", (0..70).map(|n| (format!("m{n:02}"), String::new())).collect());
-    add_role("lost", (0..3).map(|n| (key(n), String::new())).collect());
-    // The check of all streams needs several more iterations after the put is applied.
-    let streams = ["u", "v", "u", "v", "u", "v", "u", "v", "u", "v", "u", "v"].map(|user| {
-        world.token = world.fixture.log_in(user, user);
-        world.open("/etcdserverpb.Watch/Watch")
-    });
-    for (n, stream) in streams.repeat(1_000).into_iter().enumerate() {
-        let (key, range_end) = (format!("{}{n}", key(0)).into(), key(RANGES).into());
-        let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        world.user.message(&mut world.fixture, stream, &request, false);
-        world.fixture.turn();
-    }
+    let tokens = ["u", "v"].map(|user| world.fixture.log_in(user, user));
+    (world, tokens)
+}
+
+/// Deletes a role that nobody needs and puts `k5/1`, and checks the cost of each iteration.
+fn put_during_slow_checks(world: &mut World) {
     world.settle();
     world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "lost".into() });
-    propose_puts(&mut world, &["k005"]);
+    propose_puts(world, &["k5/1"]);
     for _ in 0..100 {
         let steps = world.fixture.server.core.node.applier.auth.check_steps();
         world.fixture.turn();
@@ -262,8 +249,44 @@ fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
         world.fixture.finish_log_write();
     }
     world.settle();
+}
+
+#[test]
+fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
+    let (mut world, tokens) = with_many_roles();
+    // The check of all streams needs several more iterations after the put is applied.
+    let streams: [u32; 12] = std::array::from_fn(|nth| {
+        world.token = tokens[nth % 2].clone();
+        world.open("/etcdserverpb.Watch/Watch")
+    });
+    let create = pb::WatchCreateRequest { key: "k5/1".into(), ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    for stream in streams.repeat(1_000) {
+        world.user.message(&mut world.fixture, stream, &request, false);
+        world.fixture.turn();
+    }
+    put_during_slow_checks(&mut world);
     for [fed, denied] in streams.map(|it| world.watched(it)) {
         assert_eq!((fed.len(), denied.len()), (1_000, 0));
+    }
+}
+
+#[test]
+fn slow_checks_of_observers_are_spread_over_iterations_and_lose_no_leader() {
+    let (mut world, tokens) = with_many_roles();
+    world.user.send(&mut world.fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
+    world.put("k5/1");
+    world.settle();
+    let streams = Vec::from_iter((0..3_000).map(|nth| {
+        let token: [(&[u8], &[u8]); 1] = [(b"token", tokens[nth % 2].as_bytes())];
+        let stream = world.user.open(&mut world.fixture, "/v3electionpb.Election/Observe", &token);
+        world.user.message(&mut world.fixture, stream, &LeaderRequest { name: "k5".into() }, true);
+        world.fixture.settle();
+        stream
+    }));
+    put_during_slow_checks(&mut world);
+    for stream in streams {
+        assert_eq!(world.user.answers[&stream].messages::<LeaderResponse>().len(), 2);
     }
 }
 

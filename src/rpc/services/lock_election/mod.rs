@@ -18,6 +18,7 @@ use super::kv::validate::{self, cost};
 use super::watch::Access;
 use crate::apply::envelope::Kind;
 use crate::apply::{ApplyError, Reply};
+use crate::auth::Auth;
 use crate::grpc::Code;
 use crate::mutants::{self, Mutant};
 use crate::mvcc::watch::{KeyRange, NewWatcher, Recipient, WatcherSlot};
@@ -99,6 +100,18 @@ pub struct LockCall {
 }
 
 impl LockCall {
+    pub(super) fn access(&self) -> Option<&Access> {
+        self.access.as_ref()
+    }
+
+    /// Whether this is an Observe call whose user may no longer read the election.
+    pub(super) fn has_lost_access(&self, auth: &Auth) -> bool {
+        let access = self.access().filter(|_| auth.losses.has_unchecked());
+        access.is_some_and(|it| {
+            it.has_lost(auth, (&self.prefix, &search::below(&self.prefix).range_end))
+        })
+    }
+
     /// Builds the transaction operation that writes `value` to this call's lock or election key, attached to the call's
     /// lease.
     fn put(&self, value: Bytes) -> RequestOp {
@@ -644,12 +657,7 @@ impl Core {
     pub(crate) fn check_observer(&mut self, connections: &mut Connections, key: StreamKey) -> bool {
         let Some((connection, stream)) = connections.stream(key) else { return true };
         let Some(Call::LockOrElection(call)) = connection.calls.get(&stream) else { return true };
-        let auth = &self.node.applier.auth;
-        let Some(access) = call.access.as_ref().filter(|_| auth.losses.has_unchecked()) else {
-            return true;
-        };
-        let end = search::below(&call.prefix).range_end;
-        let (is_permitted, caller) = (!access.has_lost(auth, (&call.prefix, &end)), call.caller);
+        let (is_permitted, caller) = (!call.has_lost_access(&self.node.applier.auth), call.caller);
         if !is_permitted {
             self.end_observing(connections, caller, Err(error::PERMISSION_DENIED));
         }

@@ -649,6 +649,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
 
     fn events(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]]) {
         if to.id == lock_election::WATCHER {
+            self.check_observer(to.stream);
             return self.woken.push(LockEvents::new(to, revision, events));
         }
         if self.denies(to, || revocation::revision_of(events[0])) {
@@ -687,6 +688,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         events: LongEvents,
     ) {
         if to.id == lock_election::WATCHER {
+            self.check_observer(to.stream);
             // Treat this like a compaction: the call reads the current state again.
             return self.woken.push(LockEvents::new(to, revision, &[]));
         }
@@ -720,6 +722,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
 
     fn compacted(&mut self, to: Recipient<StreamKey>, compact_revision: i64) {
         if to.id == lock_election::WATCHER {
+            self.check_observer(to.stream);
             return self.woken.push(LockEvents::new(to, compact_revision, &[]));
         }
         let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };

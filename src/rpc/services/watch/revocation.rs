@@ -3,6 +3,7 @@
 //! After each loss of a right to read (`auth::losses`), a pass checks all streams in bounded steps. Until it ends, each watcher
 //! is also checked before it gets events. The checks use the name of the stream's user, because its token may have expired.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -42,31 +43,34 @@ pub(super) fn revision_of(event: &[u8]) -> i64 {
     response.events.first().and_then(|it| it.kv.as_ref()).map_or(0, |kv| kv.mod_revision)
 }
 
-/// The user of an Observe call, and the number of losses at its beginning.
+/// The user of an Observe call, and the number of losses at its beginning or its last check.
 pub struct Access {
     who: Option<Box<Identity>>,
-    since: u64,
+    since: Cell<u64>,
 }
 
 impl Access {
     pub fn has_lost(&self, auth: &Auth, range: (&[u8], &[u8])) -> bool {
         match &self.who {
-            Some(who) => auth.has_lost(who, self.since, range),
-            None => auth.losses.has_enabled(self.since),
+            Some(who) => check(auth, who, &self.since, range),
+            None => auth.losses.has_enabled(self.since.get()),
         }
     }
+}
+
+/// Whether `who` has lost a key of `range` after the first `since` losses. If not, no later check looks at those so far.
+fn check(auth: &Auth, who: &Identity, since: &Cell<u64>, range: (&[u8], &[u8])) -> bool {
+    let has_lost = auth.has_lost(who, since.get(), range);
+    if !has_lost {
+        since.set(auth.losses.count());
+    }
+    has_lost
 }
 
 impl WatchCall {
     fn denies(&self, auth: &Auth, watching: &Watching) -> bool {
         match (&self.who, watching.guard.as_deref()) {
-            (Some(who), Some((since, range))) => {
-                let has_lost = auth.has_lost(who, since.get(), range.bounds());
-                if !has_lost {
-                    since.set(auth.losses.count());
-                }
-                has_lost
-            }
+            (Some(who), Some((since, range))) => check(auth, who, since, range.bounds()),
             _ => auth.losses.has_enabled(0),
         }
     }
@@ -87,9 +91,24 @@ impl StreamSink<'_> {
         self.auth.losses.has_unchecked()
             && self.auth.check_steps() - self.check_steps > EVENT_STEPS_MAX
             && self.connections.stream(key).is_some_and(|(connection, stream)| {
-                let Some(Call::Watch(call)) = connection.calls.get(&stream) else { return false };
-                call.who.as_ref().is_some_and(|who| self.auth.losses.concerns(&who.user))
+                let who = match connection.calls.get(&stream) {
+                    Some(Call::Watch(call)) => call.who.as_ref(),
+                    Some(Call::LockOrElection(call)) => {
+                        call.access().and_then(|it| it.who.as_ref())
+                    }
+                    _ => None,
+                };
+                who.is_some_and(|who| self.auth.losses.may_search_roles(&who.user))
             })
+    }
+
+    /// Checks an Observe call before its events, so that the steps count towards this iteration. A denied call ends when it is woken.
+    pub(super) fn check_observer(&mut self, key: StreamKey) {
+        if let Some((connection, stream)) = self.connections.stream(key)
+            && let Some(Call::LockOrElection(call)) = connection.calls.get(&stream)
+        {
+            call.has_lost_access(self.auth);
+        }
     }
 
     /// Whether a watcher must not get its events, which begin at the revision `first`.
@@ -155,7 +174,7 @@ impl Core {
         let credentials =
             connections.get(caller.connection).map(|it| it.credentials(caller.stream));
         let who = credentials.and_then(|it| self.stream_user(&it));
-        Access { who, since: self.node.applier.auth.losses.count() }
+        Access { who, since: Cell::new(self.node.applier.auth.losses.count()) }
     }
 
     /// Continues the check of all streams. Returns true if another event-loop iteration must follow at once.
