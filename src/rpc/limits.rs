@@ -310,6 +310,8 @@ pub const JSON_BYTES_PER_BYTE: usize = 2;
 
 /// The memory of a connection's protocol is counted in these steps. Most connections have less than one.
 pub const STATE_STEP_BYTES: usize = 16 << 10;
+/// Connections are closed while their unfinished headers take more than this in all. Usual headers are shorter than one step.
+pub const UNFINISHED_HEADERS_BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 64 << 20 };
 
 /// Clients can raise no further alarm beyond this many. They may name any member ID, and each write searches the list.
 pub const ALARMS_MAX: usize = 1_000;

@@ -416,6 +416,7 @@ impl Server {
         }
         self.connections.timeout(now_ms);
         self.evict_large_responses();
+        self.evict_unfinished_headers();
         let held_bytes = self.connections.output.bytes() + self.connections.states.bytes();
         if held_bytes > self.core.node.memory_budget().held_bytes_max() {
             self.evict();

@@ -106,7 +106,7 @@ impl Connection {
     }
 
     pub(crate) fn unfinished_header_bytes(&self) -> usize {
-        if self.reading == Reading::Head { self.input.len() } else { 0 }
+        self.searched
     }
 
     pub fn output_len(&self) -> usize {

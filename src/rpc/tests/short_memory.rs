@@ -305,11 +305,13 @@ fn connections_with_long_unfinished_headers_are_closed_before_memory_runs_out() 
     let http2 =
         [&crate::h2::PREFACE[..], &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x83]), &more].concat();
     let http1 = [&b"GET / HTTP/1.1\r\nCookie: "[..], &[b'c'; 320_000]].concat();
-    for (has_worker, input) in [false, true].into_iter().flat_map(|it| [(it, &http2), (it, &http1)])
-    {
+    let cases = [false, true].into_iter().flat_map(|it| [(it, &http2), (it, &http1)]);
+    for ((has_worker, input), is_small) in cases.flat_map(|it| [(it, true), (it, false)]) {
         let mut flood = Flood::with_worker(1, has_worker);
-        set_heap(&mut flood, 0);
-        for _ in 0..30 {
+        if is_small {
+            set_heap(&mut flood, 0);
+        }
+        for _ in 0..50 {
             let (now_ms, endpoint) = (flood.fixture.now_ms, flood.fixture.endpoint());
             let id = endpoint.connect(ListenerKind::Client, now_ms).unwrap();
             endpoint.receive(id, input.clone().into(), now_ms);
@@ -318,7 +320,7 @@ fn connections_with_long_unfinished_headers_are_closed_before_memory_runs_out() 
         }
         flood.time(0, PUT, &put("a", vec![]));
         let open = flood.fixture.server.connections.len();
-        assert!((5..15).contains(&open), "{open}");
+        assert!(if is_small { 5..15 } else { 20..30 }.contains(&open), "{open}");
     }
 }
 

@@ -293,6 +293,8 @@ pub struct Connection {
     pub(crate) large_responses: Share,
     /// The memory of its protocol, such as unfinished headers, as last counted.
     pub(super) state: Share,
+    /// The part of that for unfinished headers.
+    pub(super) headers: Share,
     /// The memory of the open streams and the watchers, as last counted.
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
@@ -676,6 +678,7 @@ pub struct Connections {
     pub output: Total,
     lasting: Total,
     pub states: Total,
+    pub headers: Total,
     /// Connections that are gone from this table, and whose sockets the driver must still close.
     pub(super) aborted: Vec<ConnId>,
     pub unary_calls: Total,
@@ -708,6 +711,7 @@ impl Connections {
             waiting: self.unary_calls.share(),
             lasting: self.lasting.share(),
             state: self.states.share(),
+            headers: self.headers.share(),
             renewals: self.renewals.share(),
             kept_requests: CallShares::new(&self.kept_requests),
             large_responses: self.large_responses.share(),

@@ -5,23 +5,46 @@
 
 use rustc_hash::FxHashMap;
 
+use crate::h2;
 use crate::rpc::transport::connection::{Connection, Protocol};
 use crate::rpc::{Server, limits};
 
 /// The part of a protocol's memory that counts as held. It changes in steps, so that an I/O worker seldom reports it.
-#[inline]
-pub(crate) fn held_state_bytes(bytes: usize) -> usize {
-    bytes - bytes % limits::STATE_STEP_BYTES
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct State {
+    bytes: usize,
+    header_bytes: usize,
+}
+
+impl State {
+    #[inline]
+    fn new(bytes: usize, header_bytes: usize) -> State {
+        let in_steps = |bytes: usize| bytes - bytes % limits::STATE_STEP_BYTES;
+        State { bytes: in_steps(bytes), header_bytes: in_steps(header_bytes) }
+    }
+
+    #[inline]
+    pub fn of_h2(h2: &h2::Connection) -> State {
+        State::new(h2.state_bytes(), h2.unfinished_header_bytes())
+    }
 }
 
 impl Connection {
     #[inline]
     pub(crate) fn count_state(&mut self) {
-        match &self.protocol {
-            Protocol::Http2(h2) => self.state.set(held_state_bytes(h2.state_bytes())),
-            Protocol::Http1(http1) => self.state.set(held_state_bytes(http1.state_bytes())),
-            Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
-        }
+        self.set_state(match &self.protocol {
+            Protocol::Http2(h2) => State::of_h2(h2),
+            Protocol::Http1(http1) => {
+                State::new(http1.state_bytes(), http1.unfinished_header_bytes())
+            }
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => return,
+        });
+    }
+
+    #[inline]
+    pub(crate) fn set_state(&mut self, state: State) {
+        self.state.set(state.bytes);
+        self.headers.set(state.header_bytes);
     }
 
     fn held_bytes(&self) -> usize {
@@ -65,6 +88,25 @@ impl Server {
                 "unread responses of transactions take too much memory, so the connection that holds the most is closed"
             );
             self.abort(connection.id);
+        }
+    }
+
+    /// Closes connections with long unfinished headers, if those take too much. A large budget would allow gigabytes of them.
+    pub(in crate::rpc) fn evict_unfinished_headers(&mut self) {
+        if self.connections.headers.bytes() <= limits::UNFINISHED_HEADERS_BYTES_MAX {
+            return;
+        }
+        let held = self.connections.iter().map(|it| (it.client.share(), it.headers.bytes(), it.id));
+        for (bytes, id) in in_closing_order(held.collect()) {
+            if self.connections.headers.bytes() <= limits::UNFINISHED_HEADERS_BYTES_MAX / 8 * 7 {
+                break;
+            }
+            tracing::warn!(
+                client = self.connections.get(id).map(|it| it.client.host()),
+                bytes,
+                "unfinished headers take too much memory, so a connection of the client with the most is closed"
+            );
+            self.abort(id);
         }
     }
 

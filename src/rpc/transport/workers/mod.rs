@@ -26,6 +26,7 @@ use bytes::Bytes;
 use crate::h2::{ErrorCode, Event, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJob;
+use crate::rpc::transport::backpressure::eviction::State;
 use crate::rpc::{ConnId, ListenerKind};
 
 /// A batch of connection events that an I/O worker thread sends to the main thread. It names connections by the
@@ -69,7 +70,7 @@ enum WorkerEvent {
     /// The connection keeps this many sent bytes now.
     Pinned(usize),
     /// The connection's protocol holds this much memory now.
-    State(usize),
+    State(State),
     /// This many bytes have left one stream's output queue.
     StreamSent(StreamId, usize),
     InputEnded,

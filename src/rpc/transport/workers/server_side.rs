@@ -111,7 +111,7 @@ impl Server {
             }
             WorkerEvent::Sent(bytes) => remote.queued_total -= bytes,
             WorkerEvent::Pinned(bytes) => remote.pinned_bytes = bytes,
-            WorkerEvent::State(bytes) => connection.state.set(bytes),
+            WorkerEvent::State(state) => connection.set_state(state),
             WorkerEvent::StreamSent(stream, bytes) => remote.stream_sent(stream, bytes),
             WorkerEvent::InputEnded => self.end_input(id),
             WorkerEvent::Closed => {

@@ -12,7 +12,7 @@ use crate::grpc;
 use crate::h2::{self, ErrorCode, Event, IoVectors, Sink, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJobQueue;
-use crate::rpc::transport::backpressure::eviction::held_state_bytes;
+use crate::rpc::transport::backpressure::eviction::State;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, SizedReads, Unfinished, encode, limits};
@@ -68,7 +68,7 @@ struct WorkerConnection {
     /// The calls that have begun while the server was crowded, since the last pause for that reason.
     new_calls: usize,
     pinned_bytes: usize,
-    state_bytes: usize,
+    state: State,
     is_dirty: bool,
     is_closing: bool,
     spoke_tls: bool,
@@ -193,9 +193,9 @@ impl WorkerConnection {
     #[inline]
     fn report_state(&mut self, id: ConnId, outbox: &mut Outbox) {
         let WireProtocol::Http2(h2) = &self.protocol else { return };
-        let state_bytes = held_state_bytes(h2.state_bytes());
-        if std::mem::replace(&mut self.state_bytes, state_bytes) != state_bytes {
-            outbox.push(id, WorkerEvent::State(state_bytes));
+        let state = State::of_h2(h2);
+        if std::mem::replace(&mut self.state, state) != state {
+            outbox.push(id, WorkerEvent::State(state));
         }
     }
 
@@ -347,7 +347,7 @@ impl Endpoint for IoWorker {
             is_paused: false,
             new_calls: 0,
             pinned_bytes: 0,
-            state_bytes: 0,
+            state: State::default(),
             is_dirty: false,
             is_closing: false,
             spoke_tls: false,
