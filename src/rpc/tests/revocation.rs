@@ -219,7 +219,7 @@ fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
 /// The users `u` and `v` have so many roles that their unions do not fit into memory together. Two roles permit `k5`.
 fn with_many_roles() -> (World, [String; 2]) {
     let mut world = World::new();
-    for (name, keys) in (0..100).map(|n| (format!("r{n}"), n..n + 1)).chain([("lost".into(), 4..7)])
+    for (name, keys) in (0..500).map(|n| (format!("r{n}"), n..n + 1)).chain([("lost".into(), 4..7)])
     {
         world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() });
         for n in keys {
