@@ -26,6 +26,7 @@ mod pacing;
 mod receive;
 mod send;
 mod settings;
+mod stream_hash;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -43,8 +44,9 @@ pub use hpack::{encode_block, encode_field};
 pub(crate) use limits::{FRAME_BYTES_MAX, PACED_WINDOW_NARROW_BYTES};
 pub use limits::{Limits, Rate};
 pub use send::Payload;
+pub(crate) use stream_hash::seed_stream_hashes;
 pub use vectored::{IoVectors, Sink};
 
 /// An HTTP/2 stream ID. Client streams are odd, and 0 means the connection. IDs are never reused on a connection.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u32);

@@ -68,6 +68,7 @@ use runtime::restart;
 use runtime::signals;
 use startup::{announce, join, open, systemd};
 use std::cell::RefCell;
+use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
 use std::rc::Rc;
 
@@ -84,6 +85,7 @@ pub fn run(config: &Config) -> ExitCode {
 
 /// Like [`run`], with the settings that `Config` has no fields for.
 pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
+    crate::h2::seed_stream_hashes(RandomState::new().hash_one(0));
     if let Err(error) = runtime::pipes::keep_inputs() {
         eprintln!("cannot read an input from its pipe: {error}");
         return ExitCode::from(EXIT_USAGE);

@@ -4,11 +4,11 @@
 //! lookup per watched prefix length), and any other range ([`Intervals`]).
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, BuildHasherDefault};
+use std::hash::BuildHasher;
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use hashbrown::HashTable;
-use rustc_hash::FxHasher;
 use slab::Slab;
 use smallvec::SmallVec;
 
@@ -111,6 +111,8 @@ pub struct Groups {
     /// A hash table that finds the group of watchers of a key range. An entry
     /// is only a group ID and takes a few bytes; the keys stay in `groups`.
     table: HashTable<GroupId>,
+    /// Clients choose the keys, so it has a secret seed. Nothing depends on the order of the table.
+    hasher: RandomState,
     /// For each prefix length, the number of distinct prefixes of that length that are watched.
     prefix_lengths: BTreeMap<usize, usize>,
     others: Intervals,
@@ -119,12 +121,12 @@ pub struct Groups {
 }
 
 /// The end is `None` unless the kind is `Other`.
-fn hash(kind: Kind, start: &[u8], end: Option<&[u8]>) -> u64 {
-    BuildHasherDefault::<FxHasher>::default().hash_one((kind, start, end))
+fn hash(hasher: &RandomState, kind: Kind, start: &[u8], end: Option<&[u8]>) -> u64 {
+    hasher.hash_one((kind, start, end))
 }
 
-fn hash_of(kind: Kind, range: &KeyRange) -> u64 {
-    hash(kind, range.start(), range.end().filter(|_| kind == Kind::Other))
+fn hash_of(hasher: &RandomState, kind: Kind, range: &KeyRange) -> u64 {
+    hash(hasher, kind, range.start(), range.end().filter(|_| kind == Kind::Other))
 }
 
 fn ranges(groups: &Slab<Group>) -> impl Ranges<'_> {
@@ -143,7 +145,7 @@ impl Groups {
     pub fn join(&mut self, range: KeyRange) -> GroupId {
         let kind = range.kind();
         let groups = &self.groups;
-        let found = self.table.find(hash_of(kind, &range), |id| {
+        let found = self.table.find(hash_of(&self.hasher, kind, &range), |id| {
             let group = &groups[id.0 as usize];
             group.kind == kind && group.range == range
         });
@@ -188,7 +190,7 @@ impl Groups {
     }
 
     fn insert(&mut self, range: KeyRange, kind: Kind) -> GroupId {
-        let hashed = hash_of(kind, &range);
+        let hashed = hash_of(&self.hasher, kind, &range);
         let len = range.start().len();
         let group = Group { range, kind, members: SmallVec::new(), watchers: 0 };
         let id = GroupId(self.groups.insert(group) as u32);
@@ -200,7 +202,7 @@ impl Groups {
         let groups = &self.groups;
         self.table.insert_unique(hashed, id, |id| {
             let group = &groups[id.0 as usize];
-            hash_of(group.kind, &group.range)
+            hash_of(&self.hasher, group.kind, &group.range)
         });
         id
     }
@@ -210,7 +212,8 @@ impl Groups {
             self.others.remove(id, &ranges(&self.groups));
         }
         let Group { range, kind, .. } = self.groups.remove(id.0 as usize);
-        let entry = self.table.find_entry(hash_of(kind, &range), |other| *other == id);
+        let entry =
+            self.table.find_entry(hash_of(&self.hasher, kind, &range), |other| *other == id);
         entry.expect("every group is in the table").remove();
         match kind {
             Kind::Single | Kind::Other => {}
@@ -250,7 +253,7 @@ impl Groups {
             let group = &self.groups[id.0 as usize];
             group.kind == kind && group.range.start() == start
         };
-        self.table.find(hash(kind, start, None), is_it).copied()
+        self.table.find(hash(&self.hasher, kind, start, None), is_it).copied()
     }
 }
 
