@@ -82,6 +82,8 @@ pub struct Connection {
     /// The sum of [`Stream::pinned_bytes`](super::stream::Stream::pinned_bytes).
     pub(super) pinned_bytes: usize,
     pub(super) send_window: SendWindow,
+    /// The client's initial window that the windows of the streams are based on.
+    pub(super) shifted_window_bytes: u32,
     pub(super) receive_window: ReceiveWindow,
     pub(super) peer: PeerSettings,
     pub(super) is_settings_acked: bool,
@@ -123,6 +125,7 @@ impl Connection {
             pinned_bytes: 0,
             // SETTINGS cannot change a connection window. It starts at the RFC's default and can only be enlarged.
             send_window: SendWindow::new(WINDOW_BYTES_DEFAULT),
+            shifted_window_bytes: WINDOW_BYTES_DEFAULT,
             receive_window: ReceiveWindow::new(
                 limits.connection_window_bytes.max(WINDOW_BYTES_DEFAULT),
             ),

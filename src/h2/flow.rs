@@ -25,6 +25,17 @@ impl SendWindow {
         self.shift(i64::from(increment))
     }
 
+    /// Applies a WINDOW_UPDATE that has followed a change of `unshifted` bytes, which is applied later.
+    pub(super) fn grow_before_shift(
+        &mut self,
+        increment: u32,
+        unshifted: i64,
+    ) -> Result<(), FlowError> {
+        SendWindow(self.0 + unshifted).grow(increment)?;
+        self.0 += i64::from(increment);
+        Ok(())
+    }
+
     /// Applies a change of SETTINGS_INITIAL_WINDOW_SIZE (RFC 9113, 6.9.2).
     pub fn shift(&mut self, difference: i64) -> Result<(), FlowError> {
         let shifted = self.0 + difference;

@@ -159,3 +159,6 @@ pub(super) const CACHED_FIELDS_MAX: usize = 32;
 /// Maximum decoded size, in bytes, of a request's headers for the connection to cache their sequence of fields. Later
 /// requests with a cached sequence share its decoded headers.
 pub(super) const HEADER_PATTERN_BYTES_MAX: usize = 16 << 10;
+
+/// A change of the client's initial window is applied at once to this many streams.
+pub(super) const SHIFTED_AT_ONCE_MAX: usize = 128;

@@ -13,7 +13,10 @@ use super::error::{ErrorCode, Fatal, Violation};
 use super::frame::{self, FrameHeader, HEADER_LEN, Kind, PREFACE, flags};
 use super::headers::{HeadersBuilder, RequestHeaders};
 use super::hpack::{DecodeError, Decoded, Decoder};
-use super::limits::{CLOSED_STREAMS_REMEMBERED, FRAME_BYTES_MAX, Limits, RESET_STREAMS_REMEMBERED};
+use super::limits::{
+    CLOSED_STREAMS_REMEMBERED, FRAME_BYTES_MAX, Limits, RESET_STREAMS_REMEMBERED,
+    SHIFTED_AT_ONCE_MAX,
+};
 use super::settings;
 use super::stream::{Signal, Stream};
 
@@ -133,7 +136,7 @@ impl Connection {
             self.take_frame(&header, &input, payload)?;
         }
         self.partial.extend_from_slice(&input[at..]);
-        Ok(())
+        self.shift_send_windows()
     }
 
     /// Checks the input against the rest of the connection preface. Returns the number of bytes consumed.
@@ -389,7 +392,7 @@ impl Connection {
             .receive(Signal::Headers, end_stream)
             .map_err(|_| Violation::protocol("HEADERS in a state without such an edge"))?;
         let mut stream =
-            Stream::new(id, state, self.peer.initial_window_bytes, self.limits.stream_window_bytes);
+            Stream::new(id, state, self.shifted_window_bytes, self.limits.stream_window_bytes);
         stream.content_left = head.content_length;
         self.streams.insert(stream);
         self.events.push_back(Event::Headers { stream: id, head, end_stream });
@@ -482,8 +485,9 @@ impl Connection {
             return Err(Violation::Stream(id, ErrorCode::PROTOCOL_ERROR));
         }
         // Ignore a closed stream: the client may have sent the update before it saw the stream close.
+        let unshifted = self.unshifted_bytes();
         let Some(stream) = self.streams.get_mut(id) else { return Ok(()) };
-        if stream.send_window.grow(increment).is_err() {
+        if stream.send_window.grow_before_shift(increment, unshifted).is_err() {
             return Err(Violation::Stream(id, ErrorCode::FLOW_CONTROL_ERROR));
         }
         // A stream leaves the ready list when its own window is used up.
@@ -527,10 +531,9 @@ impl Connection {
         {
             self.owes_table_update = true;
         }
-        let difference =
-            i64::from(self.peer.initial_window_bytes) - i64::from(before.initial_window_bytes);
-        if difference != 0 {
-            self.shift_send_windows(difference)?;
+        // With many streams, all changes in one read take one pass over them, at its end.
+        if self.streams.len() <= SHIFTED_AT_ONCE_MAX {
+            self.shift_send_windows().map_err(Violation::Connection)?;
         }
         self.output.control(settings::write_ack);
         self.check_control_queue()

@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 
 use super::StreamId;
 use super::connection::{Connection, Phase};
-use super::error::{ErrorCode, Violation};
+use super::error::{ErrorCode, Fatal};
 use super::frame::{self, FrameHeader, HEADER_LEN, Kind, flags};
 use super::hpack::NO_DYNAMIC_TABLE;
 use super::limits::{
@@ -446,15 +446,24 @@ impl Connection {
         Some(stream)
     }
 
-    /// Adjusts the send window of every stream after SETTINGS_INITIAL_WINDOW_SIZE has changed (RFC 9113, 6.9.2).
-    pub(super) fn shift_send_windows(&mut self, difference: i64) -> Result<(), Violation> {
+    /// The change of the client's initial window that the streams do not have yet. It is 0 between two reads.
+    pub(super) fn unshifted_bytes(&self) -> i64 {
+        i64::from(self.peer.initial_window_bytes) - i64::from(self.shifted_window_bytes)
+    }
+
+    /// Adjusts the send window of every stream if SETTINGS_INITIAL_WINDOW_SIZE has changed (RFC 9113, 6.9.2).
+    #[inline]
+    pub(super) fn shift_send_windows(&mut self) -> Result<(), Fatal> {
+        let difference = self.unshifted_bytes();
+        if difference == 0 {
+            return Ok(());
+        }
+        self.shifted_window_bytes = self.peer.initial_window_bytes;
         let mut opened = Vec::new();
         for stream in self.streams.iter_mut() {
             if stream.send_window.shift(difference).is_err() {
-                return Err(Violation::connection(
-                    ErrorCode::FLOW_CONTROL_ERROR,
-                    "SETTINGS_INITIAL_WINDOW_SIZE takes a window above 2^31 - 1",
-                ));
+                let reason = "SETTINGS_INITIAL_WINDOW_SIZE takes a window above 2^31 - 1";
+                return Err(Fatal { code: ErrorCode::FLOW_CONTROL_ERROR, reason });
             }
             if stream.queued_bytes > 0 && stream.send_window.available() > 0 {
                 opened.push(stream.id);

@@ -272,3 +272,24 @@ fn closing_a_paused_stream_restores_the_connection_window() {
         .collect();
     assert_eq!(updates, [(0, (8u32 << 20).to_be_bytes().to_vec())]);
 }
+
+#[test]
+fn many_streams_get_only_the_last_initial_window_of_a_read() {
+    const MOST: u32 = (1 << 31) - 1;
+    let mut connection = started(Limits::default(), &[(4, 10)]);
+    let mut receive = |frames: &[Vec<u8>]| connection.receive(frames.concat().into(), 0).unwrap();
+    receive(&Vec::from_iter((0..200).map(|it| request(2 * it + 1, 0))));
+    // The first change would take the window of stream 1 above its limit.
+    receive(&[
+        window_update(1, 5),
+        settings(&[(4, MOST)]),
+        request(401, 0),
+        settings(&[(4, 0)]),
+        window_update(3, MOST),
+    ]);
+    receive(&[window_update(401, 1), window_update(5, 2)]);
+    let window = |id| connection.streams.get(StreamId(id)).unwrap().send_window.available();
+    assert_eq!([1, 3, 5, 7, 401].map(window), [5, MOST as usize, 2, 0, 1]);
+    let error = connection.receive(settings(&[(4, 1)]).into(), 0).unwrap_err();
+    assert_eq!(error.code, ErrorCode::FLOW_CONTROL_ERROR);
+}
