@@ -278,13 +278,13 @@ impl Connection {
         block + self.partial.capacity() + self.heads.bytes + events + spare
     }
 
-    /// Frees the room that a burst has left, if no stream has begun since the last call.
-    pub(crate) fn shrink_if_idle(&mut self) {
+    /// Frees the room that a burst has left, if no stream has begun since the last call. The `budget` counts places for streams.
+    pub(crate) fn shrink_if_idle(&mut self, budget: &mut usize) {
         if std::mem::replace(&mut self.highest_stream_seen, self.highest_stream)
             == self.highest_stream
         {
             self.events.shrink_to(2 * self.events.len());
-            self.streams.shrink();
+            self.streams.shrink(budget);
             if self.output.is_empty() && self.output.buffer.capacity() > IDLE_BUFFER_BYTES_KEPT {
                 self.output.clear();
             }

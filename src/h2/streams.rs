@@ -44,11 +44,12 @@ impl Streams {
         (self.slab.capacity() - self.slab.len()) * size_of::<Stream>()
     }
 
-    /// Moves the streams into a smaller table, if few places are in use.
-    pub fn shrink(&mut self) {
-        if self.slab.capacity() <= 4 * self.len() + 16 {
+    /// Moves the streams into a smaller table, if few places are in use. Subtracts the old places from the `budget`, or does nothing without one.
+    pub fn shrink(&mut self, budget: &mut usize) {
+        if self.slab.capacity() <= 4 * self.len() + 16 || *budget == 0 {
             return;
         }
+        *budget = budget.saturating_sub(self.slab.capacity());
         let mut ready = Vec::new();
         while let Some(stream) = self.front_ready() {
             ready.push(stream.id);

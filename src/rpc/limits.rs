@@ -20,6 +20,8 @@ pub const FIRST_BYTES_TIMEOUT_MS: u64 = 10_000;
 /// Interval for checking the timeouts of all connections. Chosen to be well below the shortest timeout, which is
 /// several seconds.
 pub const CONNECTION_TIMEOUT_SCAN_MS: u64 = 1_000;
+/// That check also shrinks tables of streams with this many places in all, which takes a few milliseconds.
+pub const SHRUNK_PLACES_MAX: usize = 128 << 10;
 
 /// Maximum unsent output of one stream (Watch, RangeStream, a large Range). At the limit, the server produces no more
 /// of the response until the client reads. It is eight times the initial HTTP/2 window of a grpc-go client (64 KiB).

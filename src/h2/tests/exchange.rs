@@ -131,6 +131,19 @@ fn header_cache_counts_its_memory_and_keeps_no_block_of_many_fields() {
 }
 
 #[test]
+fn idle_connection_shrinks_its_table_of_streams_only_with_a_budget() {
+    let mut connection = started(Limits::default(), &[]);
+    let resets = (1..500).map(|it| frame(Kind::RstStream, 0, 2 * it + 1, &[0; 4]));
+    let frames = Vec::from_iter((0..500).map(|it| request(2 * it + 1, 0)).chain(resets));
+    connection.receive(frames.concat().into(), 0).unwrap();
+    for (mut budget, is_shrunk) in [(1, false), (0, false), (1, true)] {
+        connection.shrink_if_idle(&mut budget);
+        assert_eq!(connection.streams.spare_bytes() < 4_000, is_shrunk);
+        assert!(!is_shrunk || budget == 0);
+    }
+}
+
+#[test]
 fn requests_differing_only_in_timeout_share_cached_headers() {
     let mut connection = started(Limits::default(), &[]);
     let mut encoder = ModelEncoder::default();

@@ -546,15 +546,16 @@ impl Connection {
     }
 
     /// Frees the room that a burst of calls has left in the tables.
-    fn shrink(&mut self) {
+    fn shrink(&mut self, budget: &mut usize) {
         let capacity = 2 * self.calls.len() + limits::FEW_CALLS;
-        if self.calls.capacity() > 4 * capacity {
+        if self.calls.capacity() > 4 * capacity && *budget > 0 {
+            *budget = budget.saturating_sub(self.calls.capacity());
             self.calls.shrink_to(capacity);
             self.credentials.shrink_to(capacity);
             self.audited.shrink_to(capacity);
             self.gateway.shrink_to(capacity);
         }
-        self.own_h2().into_iter().for_each(h2::Connection::shrink_if_idle);
+        self.own_h2().into_iter().for_each(|it| it.shrink_if_idle(budget));
         self.count_state();
     }
 
@@ -761,12 +762,13 @@ impl Connections {
             return;
         }
         self.next_timeout_ms = now_ms + limits::CONNECTION_TIMEOUT_SCAN_MS;
+        let mut budget = limits::SHRUNK_PLACES_MAX;
         for id in self.ids() {
             let is_silent = |connection: &mut Connection| {
                 matches!(connection.protocol, Protocol::Unknown(_))
                     && connection.opened_ms + limits::FIRST_BYTES_TIMEOUT_MS <= now_ms
             };
-            self.get(id).into_iter().for_each(Connection::shrink);
+            self.get(id).into_iter().for_each(|it| it.shrink(&mut budget));
             // Look with `get` first: `touch` would make the shell visit every idle connection.
             if self.get(id).is_some_and(is_silent)
                 && let Some(connection) = self.touch(id)

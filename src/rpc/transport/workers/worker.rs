@@ -156,9 +156,10 @@ impl IoWorker {
         self.next_scan_ms = now_ms + limits::CONNECTION_TIMEOUT_SCAN_MS;
         let events = &self.outbox.events;
         self.outbox.is_urgent |= events.sent_bytes + events.received_bytes + events.list.len() > 0;
+        let mut budget = limits::SHRUNK_PLACES_MAX;
         for (id, connection) in &mut self.connections {
             let WireProtocol::Http2(h2) = &mut connection.protocol else { continue };
-            h2.shrink_if_idle();
+            h2.shrink_if_idle(&mut budget);
             if h2.next_timeout().is_some_and(|at_ms| at_ms <= now_ms) {
                 h2.timeout(now_ms);
                 connection.touch(*id, &mut self.dirty);
