@@ -283,6 +283,8 @@ pub const PASSWORDS_IN_FLIGHT_MAX: usize = 2;
 
 /// Interval for checking the deadlines of pending calls.
 pub const DEADLINE_SCAN_MS: u64 = 100;
+/// It ends this many streams and incomplete requests in a turn, and goes on in the next.
+pub const OVERDUE_PER_TURN: usize = 4_096;
 /// That check also frees the requests of cancelled calls. It runs earlier once requests of this size have been kept.
 pub const UNSCANNED_BYTES_MAX: usize = 4 << 20;
 

@@ -87,7 +87,11 @@ impl Core {
         }
         // The client's deadline also ends calls that are in none of the queues above, such as streams and incomplete
         // requests.
-        for (id, stream, method) in connections.overdue(now_ms) {
+        let overdue = connections.overdue(now_ms);
+        if overdue.len() == limits::OVERDUE_PER_TURN {
+            (self.next_scan_ms, self.needs_turn) = (now_ms, true);
+        }
+        for (id, stream, method) in overdue {
             if let Some(call) = connections.cancel(id, stream) {
                 self.metrics.handled(method, Code::DeadlineExceeded);
                 self.abandon(StreamKey::new(id, stream), call);

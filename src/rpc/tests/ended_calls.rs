@@ -155,3 +155,21 @@ fn large_calls_that_wait_for_a_password_count_until_they_end() {
     assert_eq!(fixture.server.connections.kept_requests.bytes(), 0);
     assert!(fixture.server.core.auth.passwords.is_empty());
 }
+
+#[test]
+fn deadlines_that_pass_together_end_their_calls_over_several_turns() {
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    for nth in 0..10_000 {
+        peer.open(&mut fixture, PUT, &[(b"grpc-timeout", b"1S")]);
+        if nth % 100 == 0 {
+            fixture.turn();
+        }
+    }
+    fixture.now_ms += 2_000;
+    let open = [(); 3].map(|()| {
+        fixture.turn();
+        fixture.server.connections.get(peer.id).unwrap().calls.len()
+    });
+    assert_eq!(open, [10_000 - limits::OVERDUE_PER_TURN, 10_000 - 2 * limits::OVERDUE_PER_TURN, 0]);
+}

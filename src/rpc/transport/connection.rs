@@ -802,7 +802,7 @@ impl Connections {
             let late = connection.deadlines.iter().filter(move |(_, (at_ms, _))| *at_ms <= now_ms);
             late.map(|(stream, (_, method))| (connection.id, *stream, *method))
         });
-        late.collect()
+        late.take(limits::OVERDUE_PER_TURN).collect()
     }
 
     /// Ends a call whose client deadline has passed. Like grpc-go, it resets the stream without a status.
