@@ -57,14 +57,15 @@ impl Connection {
     }
 }
 
-/// Orders connections, each with its client and its bytes. The next one is the largest of the client that then holds the most.
+/// Orders connections, each with its client and its bytes. The next one has the largest product of its bytes and those that
+/// its client then holds. So neither many small connections nor many addresses put a flood behind a modest client.
 fn in_closing_order<T: Ord>(mut held: Vec<(u64, usize, T)>) -> impl Iterator<Item = (usize, T)> {
     held.sort_unstable();
     let mut totals = FxHashMap::<u64, usize>::default();
     let with_total = |(client, bytes, id)| {
         let total = totals.entry(client).or_default();
         *total += bytes;
-        (*total, bytes, id)
+        (total.saturating_mul(bytes), bytes, id)
     };
     let mut order = Vec::from_iter(held.into_iter().map(with_total));
     order.sort_unstable();
@@ -145,8 +146,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_with_many_small_connections_loses_them_before_another_loses_a_larger_one() {
-        let held = vec![(1, 30, 'a'), (1, 40, 'b'), (2, 50, 'c'), (1, 35, 'd'), (1, 0, 'e')];
-        assert_eq!(String::from_iter(in_closing_order(held).map(|(_, id)| id)), "bdca");
+    fn many_small_connections_of_a_client_go_before_a_larger_one_but_not_before_a_huge_one() {
+        let held =
+            vec![(1, 30, 'a'), (1, 40, 'b'), (2, 45, 'c'), (1, 35, 'd'), (1, 0, 'e'), (3, 90, 'f')];
+        assert_eq!(String::from_iter(in_closing_order(held).map(|(_, id)| id)), "fbdca");
     }
 }
