@@ -118,8 +118,26 @@ fn chain_may_have_many_certificates_but_few_are_searched() {
             handshake(&long, &simple, "localhost").client,
         ];
         assert_eq!(outcomes.map(Result::err), [None, None], "{count} of {names}");
-        assert!(issuers::reachable(&chain[0], &chain[1..]).len() <= 4, "{count} of {names}");
+        assert!(issuers::reachable(&chain[0], &chain[1..]).len() <= 6, "{count} of {names}");
     }
+}
+
+#[test]
+fn chain_may_link_five_keys_of_one_name() {
+    let root = Authority::new("root");
+    let (mut last, mut links) = (root.subordinate("root", true), String::new());
+    for _ in 0..3 {
+        links.insert_str(0, &last.certificate());
+        last = last.subordinate("root", true);
+    }
+    let issued = last.issue(&Order::new("m1", &["localhost"]));
+    let certificate = [&*issued.certificate, &last.certificate(), &links].concat();
+    let both = plain(&files(
+        Some(&Issued { certificate, key: issued.key.clone(), ..issued }),
+        Some(&root),
+    ));
+    let outcome = handshake(&both, &both, "localhost");
+    assert_eq!([outcome.client, outcome.server].map(Result::err), [None, None]);
 }
 
 #[test]

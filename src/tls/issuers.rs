@@ -11,8 +11,10 @@ use x509_parser::extensions::ParsedExtension;
 
 use super::chain::{INTERMEDIATES_MAX, read};
 
-/// A chain with two cross-signed keys for one name takes about a dozen steps.
-const STEPS_MAX: usize = 32;
+/// Five keys of one name that each sign the next take 325 steps.
+const STEPS_MAX: usize = 400;
+/// The limit on the steps times the size of all certificates that they reach.
+const PARSED_BYTES_MAX: usize = 1 << 20;
 
 /// Returns those of `others` that the names of issuers lead to from `end_entity`.
 ///
@@ -28,17 +30,17 @@ pub fn reachable<'a>(
     usable.sort_by_cached_key(|(_, it)| {
         (it.subject().as_raw() == it.issuer().as_raw(), seems_root(it))
     });
-    let (encoded, parsed): (Vec<_>, Vec<_>) = usable.into_iter().unzip();
+    let (encoded, parsed): (Vec<&CertificateDer<'_>>, Vec<_>) = usable.into_iter().unzip();
     let search = |count: usize| {
         let mut visited = Vec::new();
-        visit(&parsed[..count], &mut vec![&leaf], &mut visited).map(|()| visited)
+        visit(&parsed[..count], &mut vec![&leaf], &mut visited)?;
+        let found = BTreeSet::from_iter(visited.iter().copied());
+        let bytes: usize = found.iter().map(|at| encoded[*at].len()).sum();
+        (visited.len() * bytes <= PARSED_BYTES_MAX).then_some(found)
     };
     let most = || Vec::from_iter(1..=parsed.len()).partition_point(|it| search(*it).is_some());
-    let visited = search(parsed.len()).or_else(|| search(most())).unwrap_or_default();
-    BTreeSet::from_iter(visited)
-        .into_iter()
-        .map(|at| CertificateDer::from(&encoded[at][..]))
-        .collect()
+    let found = search(parsed.len()).or_else(|| search(most())).unwrap_or_default();
+    found.into_iter().map(|at| CertificateDer::from(&encoded[at][..])).collect()
 }
 
 /// Whether a certificate names no other name or key as its issuer.
