@@ -44,7 +44,7 @@ pub use limits::NAME_BYTES_MAX;
 pub use permissions::Right;
 pub(crate) use permissions::is_valid;
 pub use request::{Kind, Request};
-use rights::{Rights, Unions};
+use rights::{Rights, SharedRoles, Unions};
 pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
@@ -389,11 +389,13 @@ impl Auth {
     fn refresh(&mut self, names: &[impl AsRef<str>], doubted: &Arc<[Interval]>) {
         // Users with the same roles also share a union of them.
         let mut known = BTreeMap::<Vec<String>, Arc<Rights>>::new();
+        let mut shared = SharedRoles::new();
         for name in names.iter().map(AsRef::as_ref) {
             let Some(user) = self.users.get_mut(name) else { continue };
             // The root role can be granted without a record, so a role may be missing.
             let roles = user.stored.roles.iter().filter_map(|role| self.merged.get(role));
-            let new = || Arc::new(roles.cloned().collect());
+            let new =
+                || Arc::new(Rights::from_iter(roles.cloned()).sharing(&user.rights, &mut shared));
             user.rights = known.entry(user.stored.roles.clone()).or_insert_with(new).clone();
             self.visited += user.stored.roles.len() as u64;
             let doubted = if user.is_root { &*ALL_KEYS } else { doubted };

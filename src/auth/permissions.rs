@@ -62,6 +62,11 @@ impl Permissions {
         (Permissions { read: read.0, write: write.0 }, Permissions { read: read.1, write: write.1 })
     }
 
+    /// Equal only for clones, as long as one of them exists.
+    pub(super) fn identity(&self) -> [usize; 2] {
+        [&self.read, &self.write].map(|it| Arc::as_ptr(&it.0).addr())
+    }
+
     pub(super) fn intervals(&self) -> usize {
         self.read.0.len() + self.write.0.len()
     }

@@ -6,8 +6,9 @@
 //! most about twice as long as the better of both ways, however few of these unions [`Unions`] can keep.
 //!
 //! The ranges of a union that are joined from many are few, and stay after it is dropped. So no check passes many ranges again.
+//! Those of the large roles alone are shared with other users, and outlast changes of small roles. They take one more merge.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
@@ -23,6 +24,8 @@ const CACHED_INTERVALS: usize = if cfg!(test) { 64 } else { 16 };
 const KEPT_INTERVALS_MAX: usize = if cfg!(test) { 64 } else { 128 << 10 };
 /// A range that is joined from this many stays with its user.
 const JOINED_PARTS_MIN: usize = if cfg!(test) { 3 } else { 16 };
+/// A large role has at least [`JOINED_PARTS_MIN`] intervals, and this part of those of its user.
+const LARGE_ROLE_PART: usize = 64;
 /// The memory of a union without its intervals, in their size.
 const UNION_INTERVALS: usize = 2;
 
@@ -41,7 +44,24 @@ pub(super) struct Rights {
     state: Mutex<(usize, Weak<Permissions>)>,
     /// The ranges of the first union that are joined from many.
     joined: OnceLock<Permissions>,
+    /// `None` with fewer than two large roles.
+    large: Option<Arc<LargeRoles>>,
 }
+
+/// The large roles of a user, and the ranges that are joined from many of theirs, once a union has been needed.
+pub(super) struct LargeRoles {
+    roles: Vec<Permissions>,
+    joined: OnceLock<Permissions>,
+}
+
+impl LargeRoles {
+    fn identity(&self) -> Vec<[usize; 2]> {
+        self.roles.iter().map(Permissions::identity).collect()
+    }
+}
+
+/// The large roles of the users that one change concerns, by their identity.
+pub(super) type SharedRoles = BTreeMap<Vec<[usize; 2]>, Arc<LargeRoles>>;
 
 /// A search has used up its steps.
 struct Exhausted;
@@ -52,7 +72,14 @@ impl FromIterator<Permissions> for Rights {
         let merge_steps = roles.iter().map(|it| 1 + MERGE_STEPS * it.intervals()).sum();
         let of_role =
             |it: &Permissions| 1 + (it.intervals() / CACHED_INTERVALS).max(1).ilog2() as usize;
+        let all: usize = roles.iter().map(Permissions::intervals).sum();
+        let is_large =
+            |it: &&Permissions| it.intervals() >= JOINED_PARTS_MIN.max(all / LARGE_ROLE_PART);
+        let large = Vec::from_iter(roles.iter().filter(is_large).cloned());
+        let large = (large.len() > 1)
+            .then(|| Arc::new(LargeRoles { roles: large, joined: OnceLock::new() }));
         Rights {
+            large,
             key_steps: roles.iter().map(of_role).sum(),
             roles,
             merge_steps,
@@ -63,6 +90,23 @@ impl FromIterator<Permissions> for Rights {
 }
 
 impl Rights {
+    /// Takes over what is known about the same large roles, from another user or from the `former` rights of this one.
+    pub fn sharing(mut self, former: &Rights, shared: &mut SharedRoles) -> Rights {
+        if let Some(large) = &mut self.large {
+            let identity = large.identity();
+            let same = former.large.as_ref().filter(|it| it.identity() == identity);
+            *large =
+                shared.entry(identity).or_insert_with(|| same.unwrap_or(large).clone()).clone();
+        }
+        self
+    }
+
+    /// The roles, after the known joined ranges of the large ones. Those add no permission, but shorten a search.
+    #[inline]
+    fn parts(&self) -> impl Iterator<Item = &Permissions> {
+        self.large.as_ref().and_then(|it| it.joined.get()).into_iter().chain(&self.roles)
+    }
+
     /// Whether the roles cover `[start, end)`. For an empty range, only `start` is checked.
     #[inline]
     pub fn cover(&self, unions: &Unions, right: Right, start: &[u8], end: Option<&[u8]>) -> bool {
@@ -109,7 +153,16 @@ impl Rights {
         let mut state = lock(&self.state);
         state.1.upgrade().unwrap_or_else(|| {
             let (union, joined) = Permissions::union(&self.roles, JOINED_PARTS_MIN);
-            self.joined.get_or_init(|| joined);
+            let joined = self.joined.get_or_init(|| joined);
+            if let Some(large) = &self.large {
+                large.joined.get_or_init(|| {
+                    if large.roles.len() == self.roles.len() {
+                        return joined.clone();
+                    }
+                    unions.steps.fetch_add(self.merge_steps, Relaxed);
+                    Permissions::union(&large.roles, JOINED_PARTS_MIN).1
+                });
+            }
             let union = Arc::new(union);
             *state = (0, Arc::downgrade(&union));
             unions.steps.fetch_add(self.merge_steps, Relaxed);
@@ -121,7 +174,7 @@ impl Rights {
     /// The parts of `ranges` that no role may read. Returns `None` as soon as there may be more than `most`.
     pub fn unreadable(&self, ranges: &[Interval], most: usize) -> Option<Vec<Interval>> {
         let mut rest = (ranges.len() <= most).then(|| ranges.to_vec())?;
-        for role in &self.roles {
+        for role in self.parts() {
             rest = difference(&rest, role.readable(), most)?;
         }
         Some(rest)
@@ -136,7 +189,7 @@ impl Rights {
     ) -> Result<Reach<'_>, Exhausted> {
         let mut farthest = |key: &[u8]| {
             *steps = steps.checked_sub(self.key_steps).ok_or(Exhausted)?;
-            let ends = self.roles.iter().filter_map(|it| it.permitted_until(right, key));
+            let ends = self.parts().filter_map(|it| it.permitted_until(right, key));
             Ok(ends.max_by_key(|end| (end.is_none(), *end)))
         };
         let mut reach = farthest(key)?;
@@ -251,9 +304,14 @@ mod tests {
         #[test]
         fn roles_permit_the_same_as_one_role_with_all_their_permissions(
             roles in prop::collection::vec(prop::collection::vec((0..3, 1..KEYS, 0..=KEYS).prop_map(permission), 0..4), 0..5),
+            first in prop::collection::vec((0..3, 1..KEYS, 0..=KEYS).prop_map(permission), 0..4),
             asked in (0..1, 1..KEYS, 0..=KEYS).prop_map(permission),
         ) {
-            let rights = Rights::from_iter(roles.iter().map(|it| Permissions::of(it.iter())));
+            // These rights follow others, whose first role was another one.
+            let merged = Vec::from_iter(roles.iter().map(|it| Permissions::of(it.iter())));
+            let former = Rights::from_iter([Permissions::of(first.iter())].into_iter().chain(merged.iter().skip(1).cloned()));
+            former.union(&Unions::default());
+            let rights = Rights::from_iter(merged).sharing(&former, &mut SharedRoles::new());
             let (one, unions) = (Permissions::of(roles.iter().flatten()), Unions::default());
             let Permission { key, range_end, .. } = asked;
             // The later checks use the union, and the last ones what stays of it.

@@ -465,3 +465,35 @@ fn large_loss_is_checked_quickly_for_a_range_that_many_permissions_join() {
         assert_eq!(auth.has_lost(&who, since, (b"x007", b"")), prefix == "x");
     }
 }
+
+#[test]
+fn changes_of_a_small_role_merge_the_large_roles_of_its_users_once() {
+    let mut fixture = Fixture::enabled();
+    fixture.do_all(["even", "odd", "small"].map(add_role));
+    let key = |n: usize| format!("k{n:03}");
+    let part =
+        |n: usize| grant_permission(["even", "odd"][n % 2], Type::Read, &key(n), &key(n + 1));
+    fixture.do_all((0..200).map(part));
+    let names = Vec::from_iter((0..20).map(|it| format!("u{it}")));
+    for name in &names {
+        fixture.do_all([add_user(name, false), add_role(name)]);
+        fixture.do_all(["even", "odd", "small", name].map(|role| grant_role(name, role)));
+    }
+    for _ in 0..20 {
+        let since = fixture.auth.losses.count();
+        fixture.auth.losses.forget(since);
+        fixture.do_all([
+            grant_permission("small", Type::Read, "k", "l"),
+            revoke_permission("small", "k", "l"),
+        ]);
+        for who in names.iter().map(|it| fixture.who(it)) {
+            assert!(!fixture.auth.has_lost(&who, since, (b"k000", b"k200")));
+            assert!(fixture.auth.has_lost(&who, since, (b"k000", b"k201")));
+        }
+    }
+    assert!(fixture.auth.check_steps() < 20_000, "{}", fixture.auth.check_steps());
+    // The joined ranges must go with one of their roles.
+    let since = fixture.auth.losses.count();
+    fixture.do_all([revoke_permission("odd", &key(101), &key(102))]);
+    assert!(fixture.auth.has_lost(&fixture.who("u7"), since, (b"k000", b"k200")));
+}
