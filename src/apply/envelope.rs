@@ -210,6 +210,15 @@ pub(crate) fn removes_permissions(entry: &[u8]) -> bool {
     fields(entry).any(|(field, _)| kinds.iter().any(|it| *it as u32 == field))
 }
 
+/// Whether an entry may take many permissions from a user who remains.
+pub(crate) fn may_lower_rights(entry: &[u8]) -> bool {
+    use auth::Kind::{
+        Enable, RoleDelete, RoleGrantPermission, RoleRevokePermission, UserRevokeRole,
+    };
+    let kinds = [Enable, RoleDelete, RoleGrantPermission, RoleRevokePermission, UserRevokeRole];
+    fields(entry).any(|(field, _)| kinds.iter().any(|it| *it as u32 == field))
+}
+
 pub(crate) fn mark_precedes_grant(entry: &mut Vec<u8>) {
     prost::encoding::bytes::encode(PRECEDES_GRANT_FIELD, &Vec::new(), entry);
 }

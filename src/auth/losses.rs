@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::permissions::{ALL_KEYS, Interval, Right};
-use super::rights::{Rights, Unions};
+use super::rights::{MERGE_STEPS, Rights, Unions};
 
 /// A loss of more ranges is noted as the rights that are left, which needs no copy. A role can have thousands of both ranges and users.
 const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
@@ -18,6 +18,8 @@ const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
 const LEFT_MAX: usize = if cfg!(test) { 2 } else { 8 };
 /// One change copies at most this many of their ranges for all users together.
 const ALL_COPIED_RANGES_MAX: usize = 16 << 10;
+/// The check is behind if the unchecked losses that were not copied may take this many steps, which is about 25 ms.
+const BACKLOG_STEPS_MAX: usize = if cfg!(test) { 1_000 } else { 1 << 20 };
 
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -27,6 +29,8 @@ pub(crate) struct Losses {
     /// The number of the last `auth enable`. While that is unchecked, each name that is not in `users` has lost all keys with it.
     enabled: u64,
     users: BTreeMap<String, Lost>,
+    /// The sum of [`Left::steps`].
+    backlog_steps: usize,
 }
 
 #[derive(Default)]
@@ -44,6 +48,11 @@ struct Left {
 }
 
 impl Left {
+    /// The steps of comparing `doubted` with the union of `rights`. Any number of checks take a small multiple of that.
+    fn steps(&self) -> usize {
+        self.rights.merge_steps() + MERGE_STEPS * self.doubted.len()
+    }
+
     fn has_lost(&self, unions: &Unions, (start, end): &Interval) -> bool {
         let first = self.doubted.partition_point(|(_, end)| !ends_after(end, start));
         self.doubted.get(first).is_some_and(|(from, _)| ends_after(end, from))
@@ -59,6 +68,12 @@ impl Losses {
     #[inline]
     pub fn has_unchecked(&self) -> bool {
         self.checked < self.count
+    }
+
+    /// Whether further losses should wait for the check.
+    #[inline]
+    pub fn is_check_behind(&self) -> bool {
+        self.backlog_steps >= BACKLOG_STEPS_MAX
     }
 
     /// Whether an unchecked `auth enable` follows the first `since` losses.
@@ -85,6 +100,11 @@ impl Losses {
             left.retain(|it| it.number > checked);
             keeps_names || !ranges.is_empty() || !left.is_empty()
         });
+        self.count_backlog();
+    }
+
+    fn count_backlog(&mut self) {
+        self.backlog_steps = self.users.values().flat_map(|it| &it.left).map(Left::steps).sum();
     }
 
     /// Notes that `user` now has the rights `after`, and may have lost keys in the sorted ranges `doubted`.
@@ -100,7 +120,7 @@ impl Losses {
         if after.unreadable(doubted, COPIED_RANGES_MAX).is_none_or(|it| !it.is_empty()) {
             let mut lost = self.take(user);
             self.count += 1;
-            lost.note(doubted, after, self.count, users);
+            self.backlog_steps += lost.note(doubted, after, self.count, users);
             self.users.insert(user.to_owned(), lost);
         }
     }
@@ -113,10 +133,11 @@ impl Losses {
         let (number, count) = (self.count + 1, users.len());
         let users = users.map(|(name, readable)| {
             let mut lost = self.take(name);
-            readable.into_iter().for_each(|it| lost.note(&ALL_KEYS, it, number, count));
+            readable.into_iter().for_each(|it| _ = lost.note(&ALL_KEYS, it, number, count));
             (name.to_owned(), lost)
         });
         (self.users, self.count, self.enabled) = (users.collect(), number, number);
+        self.count_backlog();
     }
 
     fn take(&mut self, user: &str) -> Lost {
@@ -151,17 +172,24 @@ impl Losses {
 }
 
 impl Lost {
-    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, number: u64, users: usize) {
+    /// Returns the steps that this adds to the backlog.
+    fn note(
+        &mut self,
+        doubted: &Arc<[Interval]>,
+        after: &Arc<Rights>,
+        number: u64,
+        users: usize,
+    ) -> usize {
         let most = match self.left.len() < LEFT_MAX {
             true => COPIED_RANGES_MAX,
             false => COPIED_RANGES_MAX.max(ALL_COPIED_RANGES_MAX / users),
         };
-        match after.unreadable(doubted, most) {
-            Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
-            None => {
-                self.left.push(Left { number, doubted: doubted.clone(), rights: after.clone() })
-            }
-        }
+        let Some(ranges) = after.unreadable(doubted, most) else {
+            let left = Left { number, doubted: doubted.clone(), rights: after.clone() };
+            return self.left.push_mut(left).steps();
+        };
+        ranges.into_iter().for_each(|range| self.add(range, number));
+        0
     }
 
     fn add(&mut self, (start, end): Interval, number: u64) {
@@ -267,7 +295,7 @@ mod tests {
                 }
             }
             losses.forget(losses.count());
-            prop_assert!(losses.users.is_empty() && !losses.concerns("u"));
+            prop_assert!(losses.users.is_empty() && !losses.concerns("u") && losses.backlog_steps == 0);
         }
     }
 }

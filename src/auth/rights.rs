@@ -17,7 +17,7 @@ use super::permissions::{Interval, Permissions, Right, difference};
 /// A check with at most this many steps never leads to a union.
 const FREE_STEPS: usize = if cfg!(test) { 2 } else { 32 };
 /// Merging an interval takes about as long as this many steps.
-const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
+pub(super) const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
 /// A search in a role takes one more step for each doubling beyond this many intervals.
 const CACHED_INTERVALS: usize = if cfg!(test) { 64 } else { 16 };
 /// The most intervals that [`Unions`] keeps, unless one union has more. They take 8 MiB.
@@ -99,6 +99,10 @@ impl Rights {
                 shared.entry(identity).or_insert_with(|| same.unwrap_or(large).clone()).clone();
         }
         self
+    }
+
+    pub fn merge_steps(&self) -> usize {
+        self.merge_steps
     }
 
     /// The roles, after the known joined ranges of the large ones. Those add no permission, but shorten a search.

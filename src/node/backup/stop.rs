@@ -104,6 +104,10 @@ impl Node {
         self.raft.is_leader() && self.backup.as_ref().is_some_and(|it| it.stopping_ms.is_none())
     }
 
+    pub(in crate::node) fn is_backup_stopping(&self) -> bool {
+        self.backup.as_ref().is_some_and(|it| it.stopping_ms.is_some())
+    }
+
     /// Uploads the remaining entries without delay, because the member stops.
     pub(in crate::node) fn flush_backup(&mut self) {
         self.with_backup(|backup, node| {

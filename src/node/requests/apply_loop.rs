@@ -5,7 +5,7 @@ use crate::node::limits::{
     APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE,
 };
 use crate::node::{Lap, Node, Output, Stopwatch};
-use crate::raft::{EntryKind, LogIndex};
+use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Corruption;
 
 impl Node {
@@ -128,12 +128,30 @@ impl Node {
             // A snapshot from the leader drops the waiting entries.
             return !waits && !self.requests.committed.is_empty();
         }
-        self.requests
-            .committed
-            .front()
-            .is_some_and(|entry| !self.entry_waits_for_pages(entry.index))
-            && !self.holds_replay()
+        self.requests.committed.front().is_some_and(|entry| {
+            !self.entry_waits_for_pages(entry.index) && !self.waits_for_streams(entry)
+        }) && !self.holds_replay()
             && !self.is_store_final()
+    }
+
+    /// Whether `entry` may take rights, and must wait until the streams have been checked for earlier losses.
+    #[inline]
+    fn waits_for_streams(&self, entry: &Entry) -> bool {
+        self.is_stream_check_behind()
+            && entry.kind == EntryKind::Normal
+            && envelope::may_lower_rights(&entry.data)
+            // A backup must not end between a revocation and its grant, or before its last entries.
+            && !self.applier.auth.is_replacing()
+            && !self.is_backup_stopping()
+    }
+
+    #[inline]
+    pub(crate) fn is_stream_check_behind(&self) -> bool {
+        self.applier.auth.losses.is_check_behind() && self.requests.has_streams
+    }
+
+    pub(crate) fn set_has_streams(&mut self, has_streams: bool) {
+        self.requests.has_streams = has_streams;
     }
 
     /// Sets the work on one entry in a turn. Without a driver for the store's writes, it must be unlimited.

@@ -182,7 +182,10 @@ impl Core {
                 let class = class.unwrap_or(Class::Scan);
                 self.enqueue(connections, class, caller, Work::Call(message, decoded));
             }
-            Some(class) if self.may_start(connections, caller.connection, class) => {
+            Some(class)
+                if !self.waits_for_streams(caller.method)
+                    && self.may_start(connections, caller.connection, class) =>
+            {
                 self.start_call(connections, class, caller, message, decoded);
             }
             Some(class) => self.enqueue(connections, class, caller, Work::Call(message, decoded)),
@@ -202,6 +205,23 @@ impl Core {
             && connections
                 .get(caller.connection)
                 .is_some_and(|it| self.defers_token(it, caller.stream))
+    }
+
+    /// Whether the entry of a call would wait for the check of the streams, and later entries with it.
+    #[inline]
+    fn waits_for_streams(&self, method: Method) -> bool {
+        use Method::{
+            AuthEnable, RoleDelete, RoleGrantPermission, RoleRevokePermission, UserRevokeRole,
+        };
+        self.node.is_stream_check_behind()
+            && matches!(
+                method,
+                AuthEnable
+                    | RoleDelete
+                    | RoleGrantPermission
+                    | RoleRevokePermission
+                    | UserRevokeRole
+            )
     }
 
     /// Serves a read from the applied state, or queues it.
@@ -278,7 +298,10 @@ impl Core {
                     && (class == Class::Scan || is_cold() || self.node.is_page_load_full());
                 return waits.then_some(Resource::Disk);
             }
-            Class::CostlyWrite => is_throttled(),
+            Class::CostlyWrite => {
+                let first = connection.flows.get(class).first();
+                is_throttled() || first.is_some_and(|it| self.waits_for_streams(it.caller.method))
+            }
             Class::Usage => return self.inspect.is_full(Method::Usage).then_some(Resource::Cpu),
             Class::History => {
                 return self.inspect.is_full(Method::History).then_some(Resource::Cpu);
@@ -528,6 +551,8 @@ impl Core {
         let mut cost = 0;
         while cost < limits::QUANTUM_COST
             && (!class.is_write() || self.may_propose())
+            // The handler of a call may have raised its estimate.
+            && (class != Class::CostlyWrite || cost == 0 || self.has_room(class))
             && let Some(connection) = connections.get(id)
         {
             if let obstacle @ Some(_) = self.obstacle(connection, class) {

@@ -1,5 +1,7 @@
 //! Streams and roles while permissions change.
 
+mod slow_checks;
+
 use std::sync::Arc;
 
 use prost::Message;
@@ -213,80 +215,6 @@ fn only_watchers_that_lose_their_permission_end_and_get_no_later_event() {
         (0..3).for_each(|_| world.settle());
         assert_eq!(world.watched(stream), [vec![0], (1..=count as i64).collect()]);
         assert_eq!(world.fixture.server.core.watch.hub.len(), 1);
-    }
-}
-
-/// The users `u` and `v` have so many roles that their unions do not fit into memory together. Two roles permit `k5`.
-fn with_many_roles() -> (World, [String; 2]) {
-    let mut world = World::new();
-    for (name, keys) in (0..500).map(|n| (format!("r{n}"), n..n + 1)).chain([("lost".into(), 4..7)])
-    {
-        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() });
-        for n in keys {
-            let perm = grant(Type::Read, &format!("k{n}/"), &format!("k{n}0")).perm;
-            let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
-            world.ok("Auth/RoleGrantPermission", &request);
-        }
-        for user in ["u", "v"] {
-            let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: name.clone() };
-            world.ok("Auth/UserGrantRole", &request);
-        }
-    }
-    let tokens = ["u", "v"].map(|user| world.fixture.log_in(user, user));
-    (world, tokens)
-}
-
-/// Deletes a role that nobody needs and puts `k5/1`, and checks the cost of each iteration.
-fn put_during_slow_checks(world: &mut World) {
-    world.settle();
-    world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "lost".into() });
-    propose_puts(world, &["k5/1"]);
-    for _ in 0..100 {
-        let steps = world.fixture.server.core.node.applier.auth.check_steps();
-        world.fixture.turn();
-        let steps = world.fixture.server.core.node.applier.auth.check_steps() - steps;
-        assert!(steps < 200_000, "{steps}");
-        world.fixture.finish_log_write();
-    }
-    world.settle();
-}
-
-#[test]
-fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
-    let (mut world, tokens) = with_many_roles();
-    // The check of all streams needs several more iterations after the put is applied.
-    let streams: [u32; 12] = std::array::from_fn(|nth| {
-        world.token = tokens[nth % 2].clone();
-        world.open("/etcdserverpb.Watch/Watch")
-    });
-    let create = pb::WatchCreateRequest { key: "k5/1".into(), ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    for stream in streams.repeat(1_000) {
-        world.user.message(&mut world.fixture, stream, &request, false);
-        world.fixture.turn();
-    }
-    put_during_slow_checks(&mut world);
-    for [fed, denied] in streams.map(|it| world.watched(it)) {
-        assert_eq!((fed.len(), denied.len()), (1_000, 0));
-    }
-}
-
-#[test]
-fn slow_checks_of_observers_are_spread_over_iterations_and_lose_no_leader() {
-    let (mut world, tokens) = with_many_roles();
-    world.user.send(&mut world.fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
-    world.put("k5/1");
-    world.settle();
-    let streams = Vec::from_iter((0..3_000).map(|nth| {
-        let token: [(&[u8], &[u8]); 1] = [(b"token", tokens[nth % 2].as_bytes())];
-        let stream = world.user.open(&mut world.fixture, "/v3electionpb.Election/Observe", &token);
-        world.user.message(&mut world.fixture, stream, &LeaderRequest { name: "k5".into() }, true);
-        world.fixture.settle();
-        stream
-    }));
-    put_during_slow_checks(&mut world);
-    for stream in streams {
-        assert_eq!(world.user.answers[&stream].messages::<LeaderResponse>().len(), 2);
     }
 }
 

@@ -179,6 +179,7 @@ impl Core {
 
     /// Continues the check of all streams. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
+        self.node.set_has_streams(!self.watch.revocations.streams.is_empty());
         let losses = &self.node.applier.auth.losses;
         if !losses.has_unchecked() {
             return false;
@@ -193,7 +194,8 @@ impl Core {
             let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
             let Some(&key) = self.watch.revocations.streams.range(after).next() else {
                 self.node.applier.auth.losses.forget(pass.losses);
-                return self.node.applier.auth.losses.has_unchecked();
+                // Entries and calls may have waited for this.
+                return true;
             };
             let from = pass.rest.filter(|it| it.0 == key).map_or(i64::MIN, |it| it.1);
             match self.check_stream(connections, (key, from), &mut checks) {

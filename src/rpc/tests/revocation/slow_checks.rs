@@ -1,0 +1,162 @@
+//! Streams of users whose roles take long to search.
+
+use super::*;
+use crate::auth::Kind::RoleDelete;
+
+/// The users `u` and `v` have so many roles that their unions do not fit into memory together. Two roles permit `k5`.
+fn with_many_roles() -> (World, [String; 2]) {
+    let mut world = World::new();
+    for (name, keys) in (0..500).map(|n| (format!("r{n}"), n..n + 1)).chain([("lost".into(), 4..7)])
+    {
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() });
+        for n in keys {
+            let perm = grant(Type::Read, &format!("k{n}/"), &format!("k{n}0")).perm;
+            let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
+            world.ok("Auth/RoleGrantPermission", &request);
+        }
+        for user in ["u", "v"] {
+            let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: name.clone() };
+            world.ok("Auth/UserGrantRole", &request);
+        }
+    }
+    let tokens = ["u", "v"].map(|user| world.fixture.log_in(user, user));
+    (world, tokens)
+}
+
+/// Deletes a role that nobody needs and puts `k5/1`, and checks the cost of each iteration.
+fn put_during_slow_checks(world: &mut World) {
+    world.settle();
+    world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "lost".into() });
+    propose_puts(world, &["k5/1"]);
+    for _ in 0..100 {
+        let steps = world.fixture.server.core.node.applier.auth.check_steps();
+        world.fixture.turn();
+        let steps = world.fixture.server.core.node.applier.auth.check_steps() - steps;
+        assert!(steps < 200_000, "{steps}");
+        world.fixture.finish_log_write();
+    }
+    world.settle();
+}
+
+#[test]
+fn slow_checks_of_watchers_are_spread_over_iterations_and_lose_no_event() {
+    let (mut world, tokens) = with_many_roles();
+    // The check of all streams needs several more iterations after the put is applied.
+    let streams: [u32; 12] = std::array::from_fn(|nth| {
+        world.token = tokens[nth % 2].clone();
+        world.open("/etcdserverpb.Watch/Watch")
+    });
+    let create = pb::WatchCreateRequest { key: "k5/1".into(), ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    for stream in streams.repeat(1_000) {
+        world.user.message(&mut world.fixture, stream, &request, false);
+        world.fixture.turn();
+    }
+    put_during_slow_checks(&mut world);
+    for [fed, denied] in streams.map(|it| world.watched(it)) {
+        assert_eq!((fed.len(), denied.len()), (1_000, 0));
+    }
+}
+
+#[test]
+fn slow_checks_of_observers_are_spread_over_iterations_and_lose_no_leader() {
+    let (mut world, tokens) = with_many_roles();
+    world.user.send(&mut world.fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
+    world.put("k5/1");
+    world.settle();
+    let streams = Vec::from_iter((0..3_000).map(|nth| {
+        let token: [(&[u8], &[u8]); 1] = [(b"token", tokens[nth % 2].as_bytes())];
+        let stream = world.user.open(&mut world.fixture, "/v3electionpb.Election/Observe", &token);
+        world.user.message(&mut world.fixture, stream, &LeaderRequest { name: "k5".into() }, true);
+        world.fixture.settle();
+        stream
+    }));
+    put_during_slow_checks(&mut world);
+    for stream in streams {
+        assert_eq!(world.user.answers[&stream].messages::<LeaderResponse>().len(), 2);
+    }
+}
+
+/// Gives `u` and `v` further roles that they do not need, and `u` so many watchers that their check takes several iterations.
+fn with_spare_roles(count: usize) -> (World, u32, Vec<pb::AuthRoleDeleteRequest>) {
+    let (mut world, _) = with_many_roles();
+    let names = Vec::from_iter((0..count).map(|n| format!("spare{n}")));
+    for name in &names {
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() });
+        for n in 4..7 {
+            let perm = grant(Type::Read, &format!("k{n}/"), &format!("k{n}0")).perm;
+            world.ok(
+                "Auth/RoleGrantPermission",
+                &pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm },
+            );
+        }
+        for user in ["u", "v"] {
+            let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: name.clone() };
+            world.ok("Auth/UserGrantRole", &request);
+        }
+    }
+    world.token = world.fixture.log_in("u", "u");
+    let stream = world.watch(&["b"; 20_000]);
+    (world, stream, names.into_iter().map(|role| pb::AuthRoleDeleteRequest { role }).collect())
+}
+
+fn auth_revision(world: &World) -> u64 {
+    world.fixture.server.node().applier.auth.revision()
+}
+
+#[test]
+fn entries_that_take_rights_wait_while_the_check_is_behind() {
+    let (mut world, stream, deletions) = with_spare_roles(5);
+    let (root, first) =
+        (Identity { user: "root".to_owned(), revision: u64::MAX }, auth_revision(&world));
+    for deletion in deletions {
+        let node = world.fixture.server.node_mut();
+        node.propose_for(Some(&root), RoleDelete as u32, &deletion.encode_to_vec()).unwrap();
+    }
+    propose_puts(&mut world, &["b"]);
+    for _ in 0..200 {
+        let is_behind = world.fixture.server.node().is_stream_check_behind();
+        let before = auth_revision(&world);
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+        assert!(auth_revision(&world) <= before + u64::from(!is_behind));
+    }
+    // The stream's output takes only a part of the events at a time.
+    (0..4).for_each(|_| world.settle());
+    assert_eq!(auth_revision(&world), first + 5);
+    assert_eq!(world.watched(stream).map(|it| it.len()), [20_000, 0]);
+}
+
+#[test]
+fn calls_that_take_rights_wait_before_the_log_while_the_check_is_behind() {
+    let (mut world, _, deletions) = with_spare_roles(3);
+    world.send("Auth/RoleDelete", &deletions[0]);
+    while !world.fixture.server.node().is_stream_check_behind() {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+    }
+    let later = [1, 2].map(|nth| world.send("Auth/RoleDelete", &deletions[nth]));
+    let put = pb::PutRequest { key: "x".into(), ..Default::default() };
+    let put = world.send("KV/Put", &put);
+    for _ in 0..4 {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+    }
+    world.root.take(&mut world.fixture);
+    assert!(world.fixture.server.node().is_stream_check_behind());
+    assert_eq!(world.root.status(put), (Some("0"), ""));
+    (0..4).for_each(|_| world.settle());
+    assert_eq!(later.map(|it| world.root.status(it).0), [Some("0"); 2]);
+}
+
+#[test]
+fn estimate_of_a_change_includes_the_check_of_the_streams() {
+    let (mut world, _) = with_many_roles();
+    world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "unused".into() });
+    let [held, unused] = ["r1", "unused"].map(|role| {
+        let request =
+            crate::auth::Request::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() });
+        world.fixture.server.node().applier.auth_cost(&request)
+    });
+    assert!(held > unused + 2 * 500 * 25, "{held} {unused}");
+}
