@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the throughput of two ringd binaries.
+"""Compares the throughput of two ringd binaries, or their latency at a fixed rate.
 
 Both run at the same time on one core, and their loads on another, so that noise hits both.
 """
@@ -14,6 +14,7 @@ import tempfile
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 KUBERNETES = "kubernetes --nodes 1000 --keys 10000 --value-size 1024 -w 1s"
 # For each load: the arguments of `ringd bench` that prepare it, and those that are measured.
@@ -78,13 +79,14 @@ def start(
     return Cluster(directory, endpoints, processes)
 
 
-def throughputs(binaries: list[str], load: str, options: argparse.Namespace) -> list[float]:
-    """Returns the requests per second of each binary.
+def results(binaries: list[str], load: str, options: argparse.Namespace) -> list[Any]:
+    """Returns the report of `ringd bench` for each binary.
 
     The first one generates all loads. With TLS, each generates its own, with its own TLS library.
     """
     server_core, load_core = sorted(os.sched_getaffinity(0))[:2]
     (prepare, measure), seconds, tls = LOADS[load], options.seconds, options.tls
+    measure += f" --rate {options.rate}" if options.rate else ""
     with ExitStack() as stack:
         clusters = [
             start(stack, it, options.members, on_core(server_core, it), tls) for it in binaries
@@ -103,7 +105,7 @@ def throughputs(binaries: list[str], load: str, options: argparse.Namespace) -> 
                 runs.append(spawn(stack, command))
             if any(run.wait(TIMEOUT_S + seconds) != 0 for run in runs):
                 raise SystemExit(f"`ringd bench {arguments}` has failed")
-        return [json.loads((it.directory / "json").read_text())["throughput"] for it in clusters]
+        return [json.loads((it.directory / "json").read_text()) for it in clusters]
 
 
 def main() -> None:
@@ -114,18 +116,24 @@ def main() -> None:
     parser.add_argument("--tls", action="store_true", help="for clients")
     parser.add_argument("--pairs", type=int, default=7)
     parser.add_argument("--seconds", type=int, default=3)
+    parser.add_argument("--rate", type=int, help="compare latencies at this many requests a second")
     parser.add_argument("--only", nargs="+", choices=list(LOADS), default=list(LOADS))
     options = parser.parse_args()
     for load in options.only:
-        ratios = []
+        ratios: dict[str, list[float]] = {}
         for pair in range(options.pairs):
             # The binaries take turns at starting first.
             order = 1 if pair % 2 == 0 else -1
             binaries = [options.old, options.new][::order]
-            old, new = throughputs(binaries, load, options)[::order]
-            ratios.append(new / old)
-        median, low, high = statistics.median(ratios), min(ratios), max(ratios)
-        print(f"{load}: new / old = {median:.3f} ({low:.2f} to {high:.2f})", flush=True)
+            old, new = results(binaries, load, options)[::order]
+            if options.rate:
+                old, new = old["latency"], new["latency"]
+            for figure in ["p50", "p99"] if options.rate else ["throughput"]:
+                ratios.setdefault(figure, []).append(new[figure] / old[figure])
+        for figure, each in ratios.items():
+            spread = f"{min(each):.2f} to {max(each):.2f}"
+            median = statistics.median(each)
+            print(f"{load}, {figure}: new / old = {median:.3f} ({spread})", flush=True)
 
 
 if __name__ == "__main__":
