@@ -95,6 +95,7 @@ use traffic::statistics::Statistics;
 use transport::backpressure::held_input::HeldInput;
 use transport::backpressure::large_requests::LargeRequestQueue;
 use transport::connection::Connections;
+use transport::release::Release;
 use transport::workers::Relay;
 use unary::Proposal;
 
@@ -159,6 +160,7 @@ struct Core {
     scheduler: Scheduler,
     large_requests: LargeRequestQueue,
     held_input: HeldInput,
+    release: Release,
     workers: Vec<Relay>,
     read_jobs: ReadJobQueue,
     stopping: bool,
@@ -216,6 +218,7 @@ impl Server {
                 scheduler: Scheduler::default(),
                 large_requests: LargeRequestQueue::default(),
                 held_input: HeldInput::default(),
+                release: Release::default(),
                 workers: Vec::new(),
                 read_jobs: ReadJobQueue::default(),
                 stopping: false,
@@ -421,6 +424,7 @@ impl Server {
         if held_bytes > self.core.node.memory_budget().held_bytes_max() {
             self.evict();
         }
+        self.core.release_ended();
         // Reads borrow the node immutably, so they leave the corruption that they find in a `Cell`.
         if let Some(corruption) = self.core.damage.take() {
             self.core.node.report_damage(corruption);

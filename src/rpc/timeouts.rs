@@ -6,6 +6,7 @@ use super::metrics::Count;
 use super::reads::Read;
 use super::services::lock_election::Step;
 use super::transport::connection::{Caller, Connections, StreamKey};
+use super::transport::release;
 use super::unary::AfterApply;
 use super::{Core, Server, limits};
 use crate::grpc::Code;
@@ -140,8 +141,11 @@ impl Server {
             return;
         }
         for id in self.connections.ids() {
-            let Some(connection) = self.connections.get(id) else { continue };
-            for stream in std::mem::take(&mut connection.needs_leader) {
+            while (self.core.may_release())
+                && let Some(connection) = self.connections.get(id)
+                && let Some(stream) = connection.needs_leader.pop_first()
+            {
+                self.core.release.charge(connection.calls.get(&stream).map_or(0, release::cost_of));
                 self.fail(id, stream, error::NO_LEADER);
             }
         }

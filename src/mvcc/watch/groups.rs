@@ -141,6 +141,10 @@ impl Groups {
         &self.groups[id.0 as usize]
     }
 
+    pub fn is_interval(&self, id: GroupId) -> bool {
+        self.get(id).kind == Kind::Other
+    }
+
     /// Counts an unsynced watcher in the group of all watchers of `range`.
     pub fn join(&mut self, range: KeyRange) -> GroupId {
         let kind = range.kind();

@@ -348,6 +348,11 @@ impl<S: Copy> WatchHub<S> {
         (watcher.generation == slot.generation).then_some(watcher)
     }
 
+    /// Whether the range of a watcher is in the tree of intervals, which takes longer to change.
+    pub(crate) fn has_interval(&self, slot: WatcherSlot) -> bool {
+        self.get(slot).is_some_and(|it| self.groups.is_interval(it.group))
+    }
+
     /// Removes a watcher. Does nothing if it was already removed.
     pub fn cancel(&mut self, slot: WatcherSlot) {
         let index = slot.index as usize;

@@ -156,10 +156,6 @@ impl Scheduler {
         }
     }
 
-    pub fn spent(&self) -> u64 {
-        self.spent
-    }
-
     /// Counts work of this turn that the scheduler has not measured.
     pub fn charge(&mut self, cost: u64) {
         self.spent += cost;

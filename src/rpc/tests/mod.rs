@@ -7,6 +7,7 @@ mod bursts;
 mod clients;
 mod cold;
 mod connections;
+mod departures;
 mod downgrade;
 mod early;
 mod early_progress;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::connection::{Protocol, StreamKey};
+use super::connection::Protocol;
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::traffic::client::Client;
@@ -173,9 +173,8 @@ impl Server {
 
     /// Removes a closed or broken connection, and cancels its calls.
     pub fn disconnect(&mut self, id: ConnId) {
-        let Some(mut connection) = self.connections.remove(id) else { return };
-        for (stream, call) in connection.calls.drain() {
-            self.core.end_cancelled(StreamKey::new(id, stream), call);
+        if let Some(connection) = self.connections.remove(id) {
+            self.core.release_connection(connection);
         }
     }
 }

@@ -57,9 +57,9 @@ const NO_WATCHER: i64 = -1;
 const WATCHER_CHECK_COST: u64 = 20;
 /// The memory of [`Watching::guard`], without its keys.
 const GUARD_BYTES: usize = 100;
-const CANCEL_COST: u64 = 300;
-/// More than a turn can create, so that the watchers of ended streams do not pile up.
-const CANCELS_PER_TURN: u64 = 2 * limits::TURN_COST / limits::CALL_COST;
+const CANCEL_COST: u64 = 400;
+/// The further cost of creating or cancelling a watcher whose range is neither a key nor a prefix, among many of them.
+const INTERVAL_COST: u64 = 8_000;
 /// The number of watchers that one turn visits for periodic progress notifications.
 const NOTIFIED_PER_TURN: usize = 5_000;
 /// A stream that has no room for them is tried again after this time.
@@ -293,6 +293,7 @@ impl Core {
                 call.watchers.remove(&cancel.watch_id).map(|watching| {
                     call.bytes -= watching.bytes as usize;
                     if let Some(slot) = watching.slot {
+                        self.scheduler.charge(self.interval_cost(slot));
                         self.watch.hub.cancel(slot);
                     }
                     Control { watch_id: cancel.watch_id, canceled: true, ..Control::default() }
@@ -413,6 +414,7 @@ impl Core {
         );
         let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
         let connection = FxBuildHasher.hash_one(stream.connection) as u16;
+        self.scheduler.charge(self.interval_cost(slot));
         self.watch.hub.set_owner(slot, Owner { user, connection });
         let progress_notify = create.progress_notify;
         let watching = Watching { slot: Some(slot), progress_notify, bytes, guard };
@@ -428,7 +430,6 @@ impl Core {
         &mut self,
         connections: &mut Connections,
     ) -> Result<(), Corruption> {
-        self.cancel_ended_watchers(CANCELS_PER_TURN);
         self.needs_turn |= self.revoke_streams(connections);
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // Take only one result per iteration: each may have megabytes.
@@ -463,7 +464,7 @@ impl Core {
         let is_behind = self.watch.hub.catch_up_with(reader, &mut sink, is_strict);
         self.watch.is_behind = is_behind.map_err(MvccError::into_corruption)?;
         // Other results may be ready too, and only one was taken.
-        self.watch.is_behind |= has_read || !self.watch.ended.is_empty();
+        self.watch.is_behind |= has_read;
         let StreamSink { woken, denied, sent, long, ordered, .. } = sink;
         denied.into_iter().for_each(|denial| self.end_denied(connections, denial));
         // The sink could only collect these jobs, because the hub's reader borrowed the node.
@@ -559,25 +560,29 @@ impl Core {
         self.watch.progress.remove(&(call.due_ms, key));
         self.watch.revocations.streams.remove(&key);
         self.watch.ended.push(call.watchers.into_values());
-        self.cancel_ended_watchers(1);
+        self.cancel_ended_watchers();
     }
 
-    /// Cancels watchers of ended streams, until half of the turn's budget is spent, and at least `count_min` of them.
-    fn cancel_ended_watchers(&mut self, count_min: u64) {
-        let mut cancelled = 0;
-        while let Some(watchers) = self.watch.ended.last_mut() {
+    /// Cancels watchers of ended streams, as far as this turn [may release](Core::may_release) them.
+    pub(crate) fn cancel_ended_watchers(&mut self) {
+        while self.may_release()
+            && let Some(watchers) = self.watch.ended.last_mut()
+        {
             let Some(watching) = watchers.next() else {
                 self.watch.ended.pop();
                 continue;
             };
-            watching.slot.into_iter().for_each(|slot| self.watch.hub.cancel(slot));
-            self.scheduler.charge(CANCEL_COST);
-            cancelled += 1;
-            if cancelled >= count_min && self.scheduler.spent() >= limits::TURN_COST / 2 {
-                self.watch.is_behind = true;
-                return;
+            self.release.charge(CANCEL_COST);
+            if let Some(slot) = watching.slot {
+                self.release.charge(self.interval_cost(slot));
+
+                self.watch.hub.cancel(slot);
             }
         }
+    }
+
+    fn interval_cost(&self, slot: WatcherSlot) -> u64 {
+        if self.watch.hub.has_interval(slot) { INTERVAL_COST } else { 0 }
     }
 }
 

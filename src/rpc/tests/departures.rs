@@ -1,0 +1,75 @@
+//! Clients that leave many calls, watchers or leases behind.
+
+use super::fixture::{Fixture, frame};
+use super::flood::{Flood, PUT, RANGE, get, put};
+use super::greedy_streams::{WATCH, create};
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+
+#[test]
+fn reads_go_on_while_the_range_watchers_of_a_closed_connection_are_cancelled() {
+    let mut flood = Flood::new(2);
+    let stream = flood.stream(0, WATCH);
+    let create =
+        WatchCreateRequest { key: "b".into(), range_end: "d".into(), ..Default::default() };
+    flood.repeat(
+        stream,
+        &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
+        20_000,
+    );
+    flood.expect_turns_until(|it| it.watchers() == 20_000);
+    flood.fixture.server.disconnect(flood.peers[0].id);
+    for _ in 0..5 {
+        assert_eq!(flood.time(1, RANGE, &RangeRequest { serializable: true, ..get("a") }), 1);
+    }
+    assert!((15_000..20_000).contains(&flood.watchers()), "{}", flood.watchers());
+    flood.expect_turns_until(|it| it.watchers() == 0);
+}
+
+/// Opens 2,000 streams with one watcher each on every connection.
+fn with_many_streams(connections: usize, headers: &[(&[u8], &[u8])]) -> Flood {
+    let mut flood = Flood::new(connections);
+    for nth in 0..2_000 * connections {
+        let at = nth % connections;
+        let stream = flood.peers[at].open(&mut flood.fixture, WATCH, headers);
+        flood.repeat((at, stream), &create("b".into()), 1);
+        if nth % 200 == 0 {
+            flood.turn();
+        }
+    }
+    flood.expect_turns_until(|it| it.watchers() == 2_000 * connections);
+    flood
+}
+
+fn streams(fixture: &Fixture) -> usize {
+    fixture.server.core.watch.revocations.streams.len()
+}
+
+#[test]
+fn streams_of_closed_connections_are_released_over_several_turns() {
+    let mut flood = with_many_streams(6, &[]);
+    (0..5).for_each(|at| flood.fixture.server.disconnect(flood.peers[at].id));
+    assert!(streams(&flood.fixture) > 10_000, "{}", streams(&flood.fixture));
+    // The watchers that wait for their release get no event.
+    flood.time(5, PUT, &put("b", vec![]));
+    let Flood { fixture, .. } = &flood;
+    assert_eq!(fixture.server.next_deadline(fixture.now_ms), fixture.now_ms);
+    flood.expect_turns_until(|it| it.watchers() == 2_000 && streams(&it.fixture) == 2_000);
+    let events = flood.peers[5]
+        .answers
+        .keys()
+        .map(|it| flood.responses((5, *it)).iter().map(|it| it.events.len()).sum::<usize>());
+    assert_eq!(events.sum::<usize>(), 2_000);
+}
+
+#[test]
+fn streams_that_need_a_leader_end_over_several_turns() {
+    let Flood { mut fixture, .. } = with_many_streams(2, &[(b"hasleader", b"true")]);
+    let mut left = Vec::new();
+    while streams(&fixture) > 0 && left.len() < 20 {
+        fixture.server.end_streams_without_leader();
+        fixture.server.core.release_ended();
+        left.push(streams(&fixture));
+    }
+    assert!(left[0] > 2_000 && left.last() == Some(&0), "{left:?}");
+}

@@ -1,0 +1,134 @@
+//! Releases the calls of closed connections, and the watchers of ended streams, over several turns.
+//!
+//! A client that exits can leave a million of them. This work has a budget of its own, so that it starves no reads. That is at
+//! least as large as the budget of the reads, which create watchers, so the backlog does not grow.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::collections::hash_map::IntoIter;
+
+use super::backpressure::share::Share;
+use super::connection::{Call, ConnId, Connection, StreamKey};
+use crate::h2::StreamId;
+use crate::rpc::{Core, limits};
+
+/// The cost (`store::cost`) of freeing a call or the state of its stream.
+const CALL_COST: u64 = 200;
+const WATCH_STREAM_COST: u64 = 2_000;
+/// Such a call may also propose to delete its key.
+const LOCK_CALL_COST: u64 = 20_000;
+
+#[derive(Default)]
+pub struct Release {
+    closed: VecDeque<Closed>,
+    /// The cost of this work since the last turn.
+    spent: u64,
+}
+
+struct Closed {
+    id: ConnId,
+    calls: IntoIter<StreamId, Call>,
+    /// The tables of its streams, if they take long to free, and their length.
+    tables: Option<(Box<dyn Any>, usize)>,
+    /// The calls count as memory until all are released.
+    _memory: Share,
+}
+
+impl Release {
+    pub fn charge(&mut self, cost: u64) {
+        self.spent += cost;
+    }
+}
+
+impl Core {
+    /// Whether this turn may release more.
+    pub(crate) fn may_release(&self) -> bool {
+        self.release.spent < self.scheduler.budget.apply()
+    }
+
+    /// Ends the calls of a connection that was removed, or leaves them to the next turns.
+    pub(super) fn release_connection(&mut self, mut connection: Connection) {
+        let (id, count) = (connection.id, connection.calls.len());
+        // Their proposals must not be sent again.
+        self.has_lost_callers |= count > 0;
+        let is_small = count <= limits::FEW_CALLS;
+        // An older member may give a lock to a call that finds its key. So the deletion of that key must not be late.
+        let has_urgent_locks = self.locks.count > 0 && self.node.has_older_members();
+        if is_small || has_urgent_locks {
+            let is_urgent =
+                |_: &StreamId, call: &mut Call| is_small || matches!(call, Call::LockOrElection(_));
+            for (stream, call) in connection.calls.extract_if(is_urgent) {
+                self.release_call(StreamKey::new(id, stream), call);
+            }
+        }
+        if is_small {
+            return;
+        }
+        // Unsent output is freed at once, because it no longer counts as memory.
+        let is_output_small =
+            connection.output.bytes() + connection.state.bytes() < count * limits::CALL_BYTES;
+        let Connection {
+            calls,
+            lasting,
+            protocol,
+            credentials,
+            deadlines,
+            needs_leader,
+            audited,
+            gateway,
+            ..
+        } = connection;
+        let tables = (
+            is_output_small.then_some((protocol, gateway)),
+            credentials,
+            deadlines,
+            needs_leader,
+            audited,
+        );
+        let tables = Some((Box::new(tables) as Box<dyn Any>, count));
+        self.release.closed.push_back(Closed {
+            id,
+            calls: calls.into_iter(),
+            tables,
+            _memory: lasting,
+        });
+        self.release_closed();
+    }
+
+    fn release_call(&mut self, key: StreamKey, call: Call) {
+        self.release.charge(cost_of(&call));
+        self.end_cancelled(key, call);
+    }
+
+    fn release_closed(&mut self) {
+        while self.may_release()
+            && let Some(closed) = self.release.closed.front_mut()
+        {
+            if let Some((stream, call)) = closed.calls.next() {
+                let key = StreamKey::new(closed.id, stream);
+                self.release_call(key, call);
+            } else if let Some((_, streams)) = closed.tables.take() {
+                self.release.charge(streams as u64 * CALL_COST);
+            } else {
+                self.release.closed.pop_front();
+            }
+        }
+    }
+
+    /// Uses the rest of this turn's budget, and begins that of the next turn.
+    pub(crate) fn release_ended(&mut self) {
+        self.cancel_ended_watchers();
+        self.release_closed();
+        self.needs_turn |= !self.may_release();
+        self.release.spent = 0;
+    }
+}
+
+/// The cost of ending a call, without its watchers.
+pub fn cost_of(call: &Call) -> u64 {
+    match call {
+        Call::Watch(_) => WATCH_STREAM_COST,
+        Call::LockOrElection(_) => LOCK_CALL_COST,
+        _ => CALL_COST,
+    }
+}
