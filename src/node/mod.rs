@@ -464,8 +464,7 @@ impl Node {
             return now_ms;
         }
         let mut deadline = self.next_tick_ms.min(self.background_deadline(now_ms));
-        // Only the leader revokes leases. Other members would busy-loop on the deadline of an expired lease.
-        let leases = self.applier.lessor.next_deadline().filter(|_| self.may_expire_leases());
+        let leases = self.next_expiry_ms(now_ms);
         let campaign = self.cluster.failover.as_ref().map(|failover| failover.campaign_ms);
         for other in
             [self.background.compactor.next_deadline(), leases, self.log.space.retry_ms, campaign]

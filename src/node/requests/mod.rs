@@ -28,6 +28,7 @@ use applied_poll::AppliedPolls;
 use backlog::Backlog;
 use earlier_writes::EarlierWrites;
 use grants::Grants;
+use lease_expiry::Expiries;
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
@@ -64,6 +65,7 @@ pub(super) struct Requests {
     pub leases: LeaseRequests,
     /// Number of expired leases that this member has proposed to revoke as leader, for metrics.
     expired_leases: u64,
+    expiries: Expiries,
     /// No lease expires before this time.
     expiry_held_until_ms: u64,
     cold: Cold,
@@ -98,6 +100,7 @@ impl Requests {
             next_id: first_id,
             leases: LeaseRequests::new(first_id),
             expired_leases: 0,
+            expiries: Expiries::default(),
             expiry_held_until_ms: 0,
             cold: Cold::default(),
             nospace_retry_ms: 0,

@@ -1,10 +1,13 @@
 //! Clients that leave many calls, watchers or leases behind.
 
 use super::fixture::{Fixture, frame};
-use super::flood::{Flood, PUT, RANGE, get, put};
+use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
 use super::greedy_streams::{WATCH, create};
+use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use crate::proto::etcdserverpb::{
+    LeaseGrantRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest,
+};
 
 #[test]
 fn reads_go_on_while_the_range_watchers_of_a_closed_connection_are_cancelled() {
@@ -72,4 +75,29 @@ fn streams_that_need_a_leader_end_over_several_turns() {
         left.push(streams(&fixture));
     }
     assert!(left[0] > 2_000 && left.last() == Some(&0), "{left:?}");
+}
+
+#[test]
+fn writes_pass_the_revocations_of_leases_that_expire_together() {
+    const LEASES: i64 = 200;
+    let mut flood = Flood::new(1);
+    flood.peers[0].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    for lease in 1..=LEASES {
+        flood.time(0, GRANT, &LeaseGrantRequest { id: lease, ttl: 1_000 });
+        let nth = |n| {
+            op(Request::RequestPut(PutRequest { lease, ..put(&format!("{n}/{lease}"), vec![]) }))
+        };
+        flood.time(
+            0,
+            TXN,
+            &TxnRequest { success: (0..128).map(nth).collect(), ..Default::default() },
+        );
+    }
+    let leases = |it: &Flood| it.fixture.server.node().applier.lessor.len() as i64;
+    flood.fixture.now_ms += 1_000_000;
+    flood.expect_turns_until(|it| it.fixture.server.node().expired_leases() > 0);
+    flood.time(0, PUT, &put("a", vec![]));
+    assert!(leases(&flood) > LEASES / 2, "{}", leases(&flood));
+    flood.expect_turns_until(|it| leases(it) == 0);
+    assert_eq!(flood.fixture.server.node().expired_leases(), LEASES as u64);
 }
