@@ -22,8 +22,6 @@ const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
 /// The cost (`store::cost`) of merging one permission into those of a user, and of encoding a byte of users or roles.
 const VISIT_COST: u64 = 200;
 const ENCODED_BYTE_COST: u64 = 4;
-/// The cost of a step in a check of permissions.
-const STEP_COST: u64 = 25;
 
 pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
     let mut auth = Auth::default();
@@ -150,11 +148,10 @@ impl Applier {
         }
     }
 
-    /// Estimates the cost of applying `request` now, and of checking the streams that it concerns.
+    /// Estimates the cost of applying `request` now.
     pub(crate) fn auth_cost(&self, request: &auth::Request) -> u64 {
         let (bytes, visits) = self.auth.work(request);
-        let steps = self.auth.check_steps_after(request);
-        bytes as u64 * ENCODED_BYTE_COST + visits as u64 * VISIT_COST + steps as u64 * STEP_COST
+        bytes as u64 * ENCODED_BYTE_COST + visits as u64 * VISIT_COST
     }
 
     pub(super) fn apply_auth(

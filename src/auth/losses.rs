@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::permissions::{ALL_KEYS, Interval, Right};
-use super::rights::{MERGE_STEPS, Rights, Unions};
+use super::rights::{Rights, Unions};
 
 /// A loss of more ranges is noted as the rights that are left, which needs no copy. A role can have thousands of both ranges and users.
 const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
@@ -18,8 +18,14 @@ const COPIED_RANGES_MAX: usize = if cfg!(test) { 1 } else { 16 };
 const LEFT_MAX: usize = if cfg!(test) { 2 } else { 8 };
 /// One change copies at most this many of their ranges for all users together.
 const ALL_COPIED_RANGES_MAX: usize = 16 << 10;
-/// The check is behind if the unchecked losses that were not copied may take this many steps, which is about 25 ms.
-const BACKLOG_STEPS_MAX: usize = if cfg!(test) { 1_000 } else { 1 << 20 };
+/// The check is behind if the losses of one user that were not copied may take this many steps, which is about 50 ms.
+const BACKLOG_STEPS_MAX: usize = if cfg!(test) { 1_000 } else { 2 << 20 };
+/// It is also behind if one user has this many of them.
+const BACKLOG_MAX: usize = 64;
+/// The check of a user is slow if it may take more steps.
+const QUICK_STEPS_MAX: usize = if cfg!(test) { 500 } else { 4_000 };
+/// A check searches this many doubted ranges one by one. With more, it searches from the first to the last.
+const SEARCHED_RANGES_MAX: usize = if cfg!(test) { 2 } else { 32 };
 
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -29,8 +35,7 @@ pub(crate) struct Losses {
     /// The number of the last `auth enable`. While that is unchecked, each name that is not in `users` has lost all keys with it.
     enabled: u64,
     users: BTreeMap<String, Lost>,
-    /// The sum of [`Left::steps`].
-    backlog_steps: usize,
+    is_check_behind: bool,
 }
 
 #[derive(Default)]
@@ -48,15 +53,22 @@ struct Left {
 }
 
 impl Left {
-    /// The steps of comparing `doubted` with the union of `rights`. Any number of checks take a small multiple of that.
-    fn steps(&self) -> usize {
-        self.rights.merge_steps() + MERGE_STEPS * self.doubted.len()
-    }
-
     fn has_lost(&self, unions: &Unions, (start, end): &Interval) -> bool {
-        let first = self.doubted.partition_point(|(_, end)| !ends_after(end, start));
-        self.doubted.get(first).is_some_and(|(from, _)| ends_after(end, from))
-            && !self.rights.cover(unions, Right::Read, start, end.as_deref())
+        let rest =
+            &self.doubted[self.doubted.partition_point(|(_, end)| !ends_after(end, start))..];
+        let overlapping = &rest[..rest.partition_point(|(from, _)| ends_after(end, from))];
+        unions.charge(1 + overlapping.len().min(SEARCHED_RANGES_MAX));
+        let is_lost = |from: &Bytes, until: &Option<Bytes>| {
+            let until = [until, end].into_iter().filter_map(|it| it.as_deref()).min();
+
+            !self.rights.cover(unions, Right::Read, from.max(start), until)
+        };
+        match overlapping {
+            [(from, _), .., (_, until)] if overlapping.len() > SEARCHED_RANGES_MAX => {
+                is_lost(from, until)
+            }
+            _ => overlapping.iter().any(|(from, until)| is_lost(from, until)),
+        }
     }
 }
 
@@ -73,7 +85,7 @@ impl Losses {
     /// Whether further losses should wait for the check.
     #[inline]
     pub fn is_check_behind(&self) -> bool {
-        self.backlog_steps >= BACKLOG_STEPS_MAX
+        self.is_check_behind
     }
 
     /// Whether an unchecked `auth enable` follows the first `since` losses.
@@ -91,6 +103,11 @@ impl Losses {
         self.users.get(user).is_some_and(|it| !it.left.is_empty())
     }
 
+    /// Whether the checks for the losses of `user` may take long, however few its watchers are.
+    pub fn is_slow(&self, user: &str) -> bool {
+        self.users.get(user).is_some_and(|it| it.steps() > QUICK_STEPS_MAX)
+    }
+
     /// Forgets the first `checked` losses, for which all streams have been checked.
     pub fn forget(&mut self, checked: u64) {
         self.checked = checked;
@@ -100,11 +117,11 @@ impl Losses {
             left.retain(|it| it.number > checked);
             keeps_names || !ranges.is_empty() || !left.is_empty()
         });
-        self.count_backlog();
+        self.note_backlog();
     }
 
-    fn count_backlog(&mut self) {
-        self.backlog_steps = self.users.values().flat_map(|it| &it.left).map(Left::steps).sum();
+    fn note_backlog(&mut self) {
+        self.is_check_behind = self.users.values().any(Lost::is_full);
     }
 
     /// Notes that `user` now has the rights `after`, and may have lost keys in the sorted ranges `doubted`.
@@ -120,7 +137,8 @@ impl Losses {
         if after.unreadable(doubted, COPIED_RANGES_MAX).is_none_or(|it| !it.is_empty()) {
             let mut lost = self.take(user);
             self.count += 1;
-            self.backlog_steps += lost.note(doubted, after, self.count, users);
+            lost.note(doubted, after, self.count, users);
+            self.is_check_behind |= lost.is_full();
             self.users.insert(user.to_owned(), lost);
         }
     }
@@ -133,11 +151,11 @@ impl Losses {
         let (number, count) = (self.count + 1, users.len());
         let users = users.map(|(name, readable)| {
             let mut lost = self.take(name);
-            readable.into_iter().for_each(|it| _ = lost.note(&ALL_KEYS, it, number, count));
+            readable.into_iter().for_each(|it| lost.note(&ALL_KEYS, it, number, count));
             (name.to_owned(), lost)
         });
         (self.users, self.count, self.enabled) = (users.collect(), number, number);
-        self.count_backlog();
+        self.note_backlog();
     }
 
     fn take(&mut self, user: &str) -> Lost {
@@ -172,24 +190,26 @@ impl Losses {
 }
 
 impl Lost {
-    /// Returns the steps that this adds to the backlog.
-    fn note(
-        &mut self,
-        doubted: &Arc<[Interval]>,
-        after: &Arc<Rights>,
-        number: u64,
-        users: usize,
-    ) -> usize {
+    /// The steps of merging the rights in `left`. Any number of checks take only a small multiple of that for their searches.
+    fn steps(&self) -> usize {
+        self.left.iter().map(|it| it.rights.merge_steps()).sum()
+    }
+
+    fn is_full(&self) -> bool {
+        self.left.len() >= BACKLOG_MAX || self.steps() >= BACKLOG_STEPS_MAX
+    }
+
+    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, number: u64, users: usize) {
         let most = match self.left.len() < LEFT_MAX {
             true => COPIED_RANGES_MAX,
             false => COPIED_RANGES_MAX.max(ALL_COPIED_RANGES_MAX / users),
         };
-        let Some(ranges) = after.unreadable(doubted, most) else {
-            let left = Left { number, doubted: doubted.clone(), rights: after.clone() };
-            return self.left.push_mut(left).steps();
-        };
-        ranges.into_iter().for_each(|range| self.add(range, number));
-        0
+        match after.unreadable(doubted, most) {
+            Some(ranges) => ranges.into_iter().for_each(|range| self.add(range, number)),
+            None => {
+                self.left.push(Left { number, doubted: doubted.clone(), rights: after.clone() })
+            }
+        }
     }
 
     fn add(&mut self, (start, end): Interval, number: u64) {
@@ -262,6 +282,18 @@ mod tests {
         }
     }
 
+    #[test]
+    fn backlog_depends_on_the_losses_of_one_user_and_not_on_the_number_of_users() {
+        let (mut losses, doubted, after) =
+            (Losses::default(), ranges(0b10101).into(), rights(0b10));
+        for round in 1..=BACKLOG_MAX {
+            (0..1_000).for_each(|user| losses.note(&user.to_string(), &doubted, &after, 10_000));
+            assert_eq!(losses.is_check_behind(), round == BACKLOG_MAX);
+        }
+        losses.forget(1_000);
+        assert!(!losses.is_check_behind());
+    }
+
     proptest! {
         #[test]
         fn losses_show_whether_a_range_was_readable_at_all_times(
@@ -295,7 +327,7 @@ mod tests {
                 }
             }
             losses.forget(losses.count());
-            prop_assert!(losses.users.is_empty() && !losses.concerns("u") && losses.backlog_steps == 0);
+            prop_assert!(losses.users.is_empty() && !losses.concerns("u") && !losses.is_check_behind());
         }
     }
 }

@@ -17,14 +17,14 @@ use super::permissions::{Interval, Permissions, Right, difference};
 /// A check with at most this many steps never leads to a union.
 const FREE_STEPS: usize = if cfg!(test) { 2 } else { 32 };
 /// Merging an interval takes about as long as this many steps.
-pub(super) const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
+const MERGE_STEPS: usize = if cfg!(test) { 1 } else { 6 };
 /// A search in a role takes one more step for each doubling beyond this many intervals.
 const CACHED_INTERVALS: usize = if cfg!(test) { 64 } else { 16 };
 /// The most intervals that [`Unions`] keeps, unless one union has more. They take 8 MiB.
 const KEPT_INTERVALS_MAX: usize = if cfg!(test) { 64 } else { 128 << 10 };
 /// A range that is joined from this many stays with its user.
 const JOINED_PARTS_MIN: usize = if cfg!(test) { 3 } else { 16 };
-/// A large role has at least [`JOINED_PARTS_MIN`] intervals, and this part of those of its user.
+/// A large role has at least this part of the intervals of its user, or half as many as the mean role of that user.
 const LARGE_ROLE_PART: usize = 64;
 /// The memory of a union without its intervals, in their size.
 const UNION_INTERVALS: usize = 2;
@@ -73,8 +73,8 @@ impl FromIterator<Permissions> for Rights {
         let of_role =
             |it: &Permissions| 1 + (it.intervals() / CACHED_INTERVALS).max(1).ilog2() as usize;
         let all: usize = roles.iter().map(Permissions::intervals).sum();
-        let is_large =
-            |it: &&Permissions| it.intervals() >= JOINED_PARTS_MIN.max(all / LARGE_ROLE_PART);
+        let part = LARGE_ROLE_PART.max(2 * roles.len());
+        let is_large = |it: &&Permissions| all >= JOINED_PARTS_MIN && it.intervals() * part >= all;
         let large = Vec::from_iter(roles.iter().filter(is_large).cloned());
         let large = (large.len() > 1)
             .then(|| Arc::new(LargeRoles { roles: large, joined: OnceLock::new() }));
@@ -218,6 +218,11 @@ impl Unions {
     /// The steps of all merges so far, and of the checks that were not free.
     pub fn steps(&self) -> usize {
         self.steps.load(Relaxed)
+    }
+
+    /// Counts steps outside of the searches.
+    pub fn charge(&self, steps: usize) {
+        self.steps.fetch_add(steps, Relaxed);
     }
 
     fn keep(&self, union: Arc<Permissions>) {

@@ -34,20 +34,6 @@ impl Auth {
         }
     }
 
-    /// The steps of merging the roles of all users who may lose a right through `request`. The check of their streams may need that.
-    pub(crate) fn check_steps_after(&self, request: &Request) -> usize {
-        let role = match request {
-            Request::RoleGrantPermission(grant) if !self.adds_range(request) => &grant.name,
-            Request::RoleRevokePermission(revoke) => &revoke.role,
-            Request::RoleDelete(delete) => &delete.role,
-            Request::UserRevokeRole(revoke) => {
-                return self.users.get(&revoke.name).map_or(0, |it| it.rights.merge_steps());
-            }
-            _ => return 0,
-        };
-        self.users.values().filter(|it| it.has_role(role)).map(|it| it.rights.merge_steps()).sum()
-    }
-
     /// The bytes that applying `request` encodes, and the most users and permissions that it visits.
     pub(crate) fn work(&self, request: &Request) -> (usize, usize) {
         let of_role = |name: &str, is_changed: bool| {

@@ -444,7 +444,7 @@ fn snapshot_is_a_loss_only_for_the_users_whose_roles_have_changed() {
 
 #[test]
 fn large_loss_is_checked_quickly_for_a_range_that_many_permissions_join() {
-    for (prefix, steps_max) in [("x", 0), ("k", 1_000)] {
+    for (prefix, steps_max) in [("x", 1_000), ("k", 4_000)] {
         let mut fixture = Fixture::enabled();
         fixture.do_all(
             ["odd", "lost"].into_iter().flat_map(|it| [add_role(it), grant_role("alice", it)]),
@@ -496,4 +496,45 @@ fn changes_of_a_small_role_merge_the_large_roles_of_its_users_once() {
     let since = fixture.auth.losses.count();
     fixture.do_all([revoke_permission("odd", &key(101), &key(102))]);
     assert!(fixture.auth.has_lost(&fixture.who("u7"), since, (b"k000", b"k200")));
+}
+
+/// Twenty users, each with a role of its own, the role `spare`, and 100 roles whose ranges join from `k000` to `k200`.
+fn with_many_equal_roles() -> (Fixture, Vec<String>) {
+    let mut fixture = Fixture::enabled();
+    let roles = Vec::from_iter((0..100).map(|it| format!("r{it}")).chain(["spare".to_owned()]));
+    fixture.do_all(roles.iter().map(|it| add_role(it)));
+    let key = |n: usize| format!("k{n:03}");
+    fixture.do_all(
+        (0..200).map(|n| grant_permission(&roles[n % 100], Type::Read, &key(n), &key(n + 1))),
+    );
+    let names = Vec::from_iter((0..20).map(|it| format!("u{it}")));
+    for name in &names {
+        fixture.do_all([add_user(name, false), add_role(name)]);
+        fixture.do_all(roles.iter().chain([name]).map(|role| grant_role(name, role)));
+    }
+    (fixture, names)
+}
+
+#[test]
+fn check_searches_only_the_doubted_part_of_a_range() {
+    let (mut fixture, names) = with_many_equal_roles();
+    fixture.do_all(["k010", "k020"].map(|key| grant_permission("spare", Type::Read, key, "")));
+    let since = fixture.auth.losses.count();
+    fixture.do_all([delete_role("spare")]);
+    assert!(!fixture.auth.has_lost(&fixture.who(&names[0]), since, (b"k000", b"k200")));
+    assert!(fixture.auth.check_steps() < 250, "{}", fixture.auth.check_steps());
+}
+
+#[test]
+fn users_share_the_joined_ranges_of_many_small_roles() {
+    let (mut fixture, names) = with_many_equal_roles();
+    fixture.do_all(
+        [("k", "l"), ("x", "y")].map(|(key, end)| grant_permission("spare", Type::Read, key, end)),
+    );
+    let since = fixture.auth.losses.count();
+    fixture.do_all([delete_role("spare")]);
+    for who in names.iter().map(|it| fixture.who(it)) {
+        assert!(!fixture.auth.has_lost(&who, since, (b"k000", b"k200")));
+    }
+    assert!(fixture.auth.check_steps() < 4_000, "{}", fixture.auth.check_steps());
 }

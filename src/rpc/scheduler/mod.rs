@@ -547,8 +547,6 @@ impl Core {
         let mut cost = 0;
         while cost < limits::QUANTUM_COST
             && (!class.is_write() || self.may_propose())
-            // The handler of a call may have raised its estimate.
-            && (class != Class::CostlyWrite || cost == 0 || self.has_room(class))
             && let Some(connection) = connections.get(id)
         {
             if let obstacle @ Some(_) = self.obstacle(connection, class) {

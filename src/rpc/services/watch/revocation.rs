@@ -2,6 +2,8 @@
 //!
 //! After each loss of a right to read (`auth::losses`), a pass checks all streams in bounded steps. Until it ends, each watcher
 //! is also checked before it gets events. The checks use the name of the stream's user, because its token may have expired.
+//!
+//! A user with thousands of ranges can take milliseconds. While such users delay the pass, further passes check only the others.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -91,13 +93,7 @@ impl StreamSink<'_> {
         self.auth.losses.has_unchecked()
             && self.auth.check_steps() - self.check_steps > EVENT_STEPS_MAX
             && self.connections.stream(key).is_some_and(|(connection, stream)| {
-                let who = match connection.calls.get(&stream) {
-                    Some(Call::Watch(call)) => call.who.as_ref(),
-                    Some(Call::LockOrElection(call)) => {
-                        call.access().and_then(|it| it.who.as_ref())
-                    }
-                    _ => None,
-                };
+                let who = connection.calls.get(&stream).and_then(user_of);
                 who.is_some_and(|who| self.auth.losses.may_search_roles(&who.user))
             })
     }
@@ -131,9 +127,16 @@ impl StreamSink<'_> {
 pub struct Revocations {
     pub streams: BTreeSet<StreamKey>,
     pass: Option<Pass>,
+    quick_pass: Option<Pass>,
+    /// The number of losses at the beginning of the last quick pass.
+    quickly_checked: u64,
 }
 
 struct Pass {
+    /// Whether it skips the users whose check is slow.
+    is_quick: bool,
+    /// The steps that it has spent on such users.
+    slow_steps: usize,
     /// The number of losses at its beginning.
     losses: u64,
     /// The time of its last step.
@@ -142,6 +145,20 @@ struct Pass {
     last: Option<StreamKey>,
     /// A stream that it has checked only up to a watch ID.
     rest: Option<(StreamKey, i64)>,
+}
+
+impl Pass {
+    fn is_delayed(&self) -> bool {
+        self.slow_steps > EVENT_STEPS_MAX
+    }
+}
+
+fn user_of(call: &Call) -> Option<&Identity> {
+    match call {
+        Call::Watch(call) => call.who.as_deref(),
+        Call::LockOrElection(call) => call.access()?.who.as_deref(),
+        _ => None,
+    }
 }
 
 impl Core {
@@ -184,26 +201,63 @@ impl Core {
         if !losses.has_unchecked() {
             return false;
         }
-        let new = Pass { losses: losses.count(), step_ms: self.now_ms, last: None, rest: None };
-        let mut pass = self.watch.revocations.pass.take().unwrap_or(new);
+        let (losses, step_ms) = (losses.count(), self.now_ms);
+        let new =
+            |is_quick| Pass { is_quick, slow_steps: 0, losses, step_ms, last: None, rest: None };
+        let revocations = &mut self.watch.revocations;
+        let mut pass = revocations.pass.take().unwrap_or_else(|| new(false));
+        if pass.is_delayed()
+            && revocations.quick_pass.is_none()
+            && revocations.quickly_checked < losses
+        {
+            (revocations.quick_pass, revocations.quickly_checked) = (Some(new(true)), losses);
+        }
+        if let Some(mut quick) = revocations.quick_pass.take() {
+            self.watch.revocations.quick_pass =
+                self.step_pass(connections, &mut quick).then_some(quick);
+        }
+        if self.step_pass(connections, &mut pass) {
+            self.watch.revocations.pass = Some(pass);
+        } else {
+            self.node.applier.auth.losses.forget(pass.losses);
+            self.watch.revocations.quick_pass.take_if(|it| it.losses <= pass.losses);
+        }
+        // Entries and calls may have waited for the end of the pass.
+        true
+    }
+
+    /// Checks the next streams. Returns whether there may be more.
+    fn step_pass(&mut self, connections: &mut Connections, pass: &mut Pass) -> bool {
         let passed_ms =
             self.now_ms.saturating_sub(std::mem::replace(&mut pass.step_ms, self.now_ms));
-        let factor = (passed_ms / CHECKS_INTERVAL_MS).clamp(1, CHECKS_FACTOR_MAX);
+        // Slow checks make the iterations long themselves, and the quick pass covers the other users.
+        let factor_max = if pass.is_delayed() { 1 } else { CHECKS_FACTOR_MAX };
+        let factor = (passed_ms / CHECKS_INTERVAL_MS).clamp(1, factor_max);
         let mut checks = CHECKS_PER_TURN * factor as usize;
         while checks > 0 {
             let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
             let Some(&key) = self.watch.revocations.streams.range(after).next() else {
-                self.node.applier.auth.losses.forget(pass.losses);
-                // Entries and calls may have waited for this.
-                return true;
+                return false;
             };
+            let (auth, call) = (
+                &self.node.applier.auth,
+                connections.stream(key).and_then(|(it, stream)| it.calls.get(&stream)),
+            );
+            let is_slow = call.and_then(user_of).is_some_and(|who| auth.losses.is_slow(&who.user));
             let from = pass.rest.filter(|it| it.0 == key).map_or(i64::MIN, |it| it.1);
-            match self.check_stream(connections, (key, from), &mut checks) {
+            let steps = auth.check_steps();
+            let rest = match pass.is_quick && is_slow {
+                true => None,
+                false => self.check_stream(connections, (key, from), &mut checks),
+            };
+            if is_slow {
+                pass.slow_steps += self.node.applier.auth.check_steps() - steps;
+            }
+            match rest {
                 Some(id) => pass.rest = Some((key, id)),
                 None => (pass.last, checks) = (Some(key), checks.saturating_sub(1)),
             }
         }
-        self.watch.revocations.pass = Some(pass);
         true
     }
 

@@ -150,13 +150,33 @@ fn calls_that_take_rights_wait_before_the_log_while_the_check_is_behind() {
 }
 
 #[test]
-fn estimate_of_a_change_includes_the_check_of_the_streams() {
-    let (mut world, _) = with_many_roles();
-    world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "unused".into() });
-    let [held, unused] = ["r1", "unused"].map(|role| {
-        let request =
-            crate::auth::Request::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() });
-        world.fixture.server.node().applier.auth_cost(&request)
-    });
-    assert!(held > unused + 2 * 500 * 25, "{held} {unused}");
+fn watcher_with_a_quick_check_ends_before_the_slow_checks_of_others() {
+    let (mut world, tokens) = with_many_roles();
+    world.user.send(&mut world.fixture, &frame(8, 0, 0, &(1u32 << 20).to_be_bytes()));
+    let create = pb::WatchCreateRequest { key: "k5/1".into(), ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    // Each of these has the 500 roles of `u` or `v` searched.
+    for nth in 0..3_000 {
+        let token: [(&[u8], &[u8]); 1] = [(b"token", tokens[nth % 2].as_bytes())];
+        let stream = world.user.open(&mut world.fixture, "/etcdserverpb.Watch/Watch", &token);
+        world.user.message(&mut world.fixture, stream, &request, false);
+        world.fixture.turn();
+    }
+    let (name, password) = ("w".to_owned(), "w".to_owned());
+    world.ok("Auth/UserAdd", &pb::AuthUserAddRequest { name, password, ..Default::default() });
+    world.ok(
+        "Auth/UserGrantRole",
+        &pb::AuthUserGrantRoleRequest { user: "w".into(), role: "lost".into() },
+    );
+    world.token = world.fixture.log_in("w", "w");
+    let stream = world.watch(&["k5/1"]);
+    world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "lost".into() });
+    let is_denied = |_: &usize| {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+        world.user.take(&mut world.fixture);
+        world.watched(stream)[1] == [0]
+    };
+    (0..200).find(is_denied).expect("a denial");
+    assert!(world.fixture.server.node().applier.auth.losses.has_unchecked());
 }
