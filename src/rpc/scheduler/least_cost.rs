@@ -15,6 +15,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, LeaseRevokeRequest, RequestOp, TxnRequest};
 use crate::rpc::encode::decode;
 use crate::rpc::method::Method;
+use crate::rpc::reads::Read;
 use crate::rpc::services::kv::decode::txn_of;
 use crate::rpc::{Core, limits};
 use crate::store::cost::ENTRY;
@@ -41,6 +42,9 @@ const SEARCH_COST_MIN: u64 = 1_000_000;
 const CHEAP_WRITES_MIN: u64 = 48;
 /// An entry that is lost holds up the other writes for as long as its estimate. So that is a second at most.
 const COST_MAX: u64 = 1_000_000_000;
+/// A list with at most this many keys, and bounds of this many bytes, waits among the reads of single keys.
+const SHORT_LIST_KEYS: u64 = 8;
+const SHORT_LIST_KEY_BYTES: usize = 1_024;
 
 enum Write {
     Keys(Request),
@@ -206,6 +210,21 @@ impl Core {
             false => now.max((worst / WORST_CASE_SHARE).min(worst_max)),
         };
         (cost + self.node.applier.store.cost() - before).min(COST_MAX)
+    }
+
+    /// Whether `read` lists a range that has only a few keys now.
+    pub(super) fn is_short_list(&mut self, read: &Read) -> bool {
+        let Read::Range(_, range) = read else { return false };
+        // An earlier revision may have had many, and a search with a long key is costly itself.
+        if range.revision > 0 || range.key.len() + range.range_end.len() > SHORT_LIST_KEY_BYTES {
+            return false;
+        }
+        let count = |applier: &Applier| {
+            let reader = applier.mvcc.reader(applier.store.view());
+            reader.count(Interval::new(&range.key, &range.range_end), 0)
+        };
+        !self.node.waits_for_pages(&mut PageWait::default(), |it| _ = count(it))
+            && count(&self.node.applier).is_ok_and(|keys| keys <= SHORT_LIST_KEYS)
     }
 
     /// The highest cost of `txn` for any result of its compares. It may wait long before it is proposed.

@@ -223,12 +223,15 @@ impl Core {
     /// Serves a read from the applied state, or queues it.
     #[inline]
     pub(crate) fn schedule_read(&mut self, connections: &mut Connections, read: Read) {
-        match Class::of_read(&read).zip(read.caller()) {
-            Some((class, caller)) if !self.may_start(connections, caller.connection, class) => {
-                self.enqueue(connections, class, caller, Work::Read(read));
+        if let Some((mut class, caller)) = Class::of_read(&read).zip(read.caller())
+            && !self.may_start(connections, caller.connection, class)
+        {
+            if class == Class::Scan && self.is_short_list(&read) {
+                class = Class::Read;
             }
-            _ => _ = self.measure(|core| core.serve_read(connections, read)),
+            return self.enqueue(connections, class, caller, Work::Read(read));
         }
+        self.measure(|core| core.serve_read(connections, read));
     }
 
     /// Whether a call of `class` need not wait.

@@ -260,6 +260,17 @@ fn lists_and_busy_connections_pass_thousands_of_connections_with_one_call_each()
 }
 
 #[test]
+fn list_of_a_few_keys_passes_the_long_lists_of_many_connections() {
+    const GREEDY: usize = 300;
+    let mut flood = Flood::new(GREEDY + 1);
+    flood.fill(2_000, 1);
+    (0..GREEDY).for_each(|at| flood.call(at, RANGE, &oldest_key()));
+    let list = RangeRequest { range_end: "key/1001".into(), ..get("key/1000") };
+    let turns = flood.time(GREEDY, RANGE, &list);
+    assert!(turns <= 4 && flood.open.len() > GREEDY / 2, "{turns} {}", flood.open.len());
+}
+
+#[test]
 fn more_connections_gain_a_certificate_nothing() {
     let mut flood = Flood::new(10);
     for (n, peer) in flood.peers.iter().enumerate() {
