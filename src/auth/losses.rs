@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::permissions::{ALL_KEYS, Interval, Right};
+use super::permissions::{ALL_KEYS, Interval, Right, ends_after, overlapping};
 use super::rights::{Rights, Unions};
 
 /// A loss of more ranges is noted as the rights that are left, which needs no copy. A role can have thousands of both ranges and users.
@@ -54,9 +54,7 @@ struct Left {
 
 impl Left {
     fn has_lost(&self, unions: &Unions, (start, end): &Interval) -> bool {
-        let rest =
-            &self.doubted[self.doubted.partition_point(|(_, end)| !ends_after(end, start))..];
-        let overlapping = &rest[..rest.partition_point(|(from, _)| ends_after(end, from))];
+        let overlapping = overlapping(&self.doubted, start, end);
         unions.charge(1 + overlapping.len().min(SEARCHED_RANGES_MAX));
         let is_lost = |from: &Bytes, until: &Option<Bytes>| {
             let until = [until, end].into_iter().filter_map(|it| it.as_deref()).min();
@@ -229,10 +227,6 @@ impl Lost {
             self.ranges.insert(key.clone(), rest);
         }
     }
-}
-
-fn ends_after(end: &Option<Bytes>, key: &Bytes) -> bool {
-    end.as_ref().is_none_or(|end| key < end)
 }
 
 #[cfg(test)]

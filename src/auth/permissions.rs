@@ -118,6 +118,20 @@ pub(super) fn interval(key: Bytes, range_end: Bytes) -> Interval {
     (key, end)
 }
 
+pub(super) fn ends_after(end: &Option<Bytes>, key: &Bytes) -> bool {
+    end.as_ref().is_none_or(|end| key < end)
+}
+
+/// Those of the sorted and disjoint intervals `all` that have a key from `start` to `end`.
+pub(super) fn overlapping<'a>(
+    all: &'a [Interval],
+    start: &Bytes,
+    end: &Option<Bytes>,
+) -> &'a [Interval] {
+    let rest = &all[all.partition_point(|(_, until)| !ends_after(until, start))..];
+    &rest[..rest.partition_point(|(from, _)| ends_after(end, from))]
+}
+
 /// The parts of `all` that are not in `removed`. Both are sorted and disjoint. `None` if there are more than `most`.
 pub(super) fn difference(
     all: &[Interval],

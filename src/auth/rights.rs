@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use super::permissions::{Interval, Permissions, Right, difference};
+use super::permissions::{Interval, Permissions, Right, difference, overlapping};
 
 /// A check with at most this many steps never leads to a union.
 const FREE_STEPS: usize = if cfg!(test) { 2 } else { 32 };
@@ -26,6 +26,8 @@ const KEPT_INTERVALS_MAX: usize = if cfg!(test) { 64 } else { 128 << 10 };
 const JOINED_PARTS_MIN: usize = if cfg!(test) { 3 } else { 16 };
 /// A large role has at least this part of the intervals of its user, or half as many as the mean role of that user.
 const LARGE_ROLE_PART: usize = 64;
+/// Finding the unreadable parts of some ranges may visit this many, and one for each role.
+const RANGE_VISITS_MIN: usize = 128;
 /// The memory of a union without its intervals, in their size.
 const UNION_INTERVALS: usize = 2;
 
@@ -175,11 +177,16 @@ impl Rights {
         })
     }
 
-    /// The parts of `ranges` that no role may read. Returns `None` as soon as there may be more than `most`.
+    /// The parts of `ranges` that no role may read. Returns `None` as soon as there may be more than `most`, or many roles overlap many.
     pub fn unreadable(&self, ranges: &[Interval], most: usize) -> Option<Vec<Interval>> {
         let mut rest = (ranges.len() <= most).then(|| ranges.to_vec())?;
+        let mut visits = self.roles.len() + most.saturating_mul(2).max(RANGE_VISITS_MIN);
         for role in self.parts() {
-            rest = difference(&rest, role.readable(), most)?;
+            let (Some((start, _)), Some((_, end))) = (rest.first(), rest.last()) else { break };
+            if !overlapping(role.readable(), start, end).is_empty() {
+                visits = visits.checked_sub(rest.len())?;
+                rest = difference(&rest, role.readable(), most)?;
+            }
         }
         Some(rest)
     }
@@ -304,6 +311,19 @@ mod tests {
             assert!(!rights.cover(&unions, Right::Read, &[start], Some(&[201])));
         }
         assert_eq!(unions.steps(), 0);
+    }
+
+    #[test]
+    fn search_for_unreadable_ranges_gives_up_only_if_many_roles_overlap_them() {
+        let rights = interleaved(100, 200);
+        let keys = |first: u8| {
+            Vec::from_iter(
+                (first..first + 16).map(|it| interval(vec![it, 0].into(), Default::default())),
+            )
+        };
+        assert_eq!(rights.unreadable(&keys(220), 16), Some(keys(220)));
+        let spread = [&[interval(vec![0].into(), Default::default())], &keys(220)[1..]].concat();
+        assert_eq!(rights.unreadable(&spread, 16), None);
     }
 
     proptest! {
