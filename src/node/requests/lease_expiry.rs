@@ -20,6 +20,8 @@ const WINDOW_COST: u64 = 9_000_000;
 const KEY_COST: u64 = 2_000;
 /// The assumed cost of a lease whose keys are not in memory.
 const COLD_COST: u64 = WINDOW_COST / 64;
+/// The cost for each millisecond while writes are throttled. Otherwise changed pages would soon stop all other writes.
+const THROTTLED_COST_PER_MS: u64 = 50_000;
 
 #[derive(Default)]
 pub(super) struct Expiries {
@@ -27,6 +29,8 @@ pub(super) struct Expiries {
     due: VecDeque<LeaseId>,
     /// For each turn that has proposed revocations: its term, its last entry and their cost.
     proposed: Vec<(Term, LogIndex, u64)>,
+    /// The earliest time of the next revocation.
+    next_ms: u64,
 }
 
 /// Estimates the cost of a revocation, up to [`WINDOW_COST`]. Damage is reported when the entry is applied.
@@ -62,7 +66,10 @@ impl Node {
             self.requests.expiry_held_until_ms = now_ms + 2 * self.options.election_ms;
         }
         let mut open = self.expiry_cost();
-        if !self.may_expire_leases() || open >= WINDOW_COST {
+        if !self.may_expire_leases()
+            || open >= WINDOW_COST
+            || now_ms < self.requests.expiries.next_ms
+        {
             return;
         }
         let due = &mut self.requests.expiries.due;
@@ -98,6 +105,9 @@ impl Node {
                 };
             }
         }
+        if self.is_choked() {
+            self.requests.expiries.next_ms = now_ms + (open - before) / THROTTLED_COST_PER_MS;
+        }
         let (term, applied) = (self.raft.term(), LogIndex(self.applier.applied_index()));
         let proposed = &mut self.requests.expiries.proposed;
         proposed.retain(|it| it.0 == term && it.1 > applied);
@@ -115,6 +125,7 @@ impl Node {
     pub(in crate::node) fn next_expiry_ms(&self, now_ms: u64) -> Option<u64> {
         let due = (!self.requests.expiries.due.is_empty()).then_some(now_ms);
         let next = due.or_else(|| self.applier.lessor.next_deadline());
+        let next = next.map(|it| it.max(self.requests.expiries.next_ms));
         next.filter(|_| self.may_expire_leases() && self.expiry_cost() < WINDOW_COST)
     }
 }

@@ -1,8 +1,10 @@
 //! Clients that leave many calls, watchers or leases behind.
 
-use super::fixture::{Fixture, frame};
+use super::fixture::Fixture;
 use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
+use super::floods::with_stalled_checkpoint;
 use super::greedy_streams::{WATCH, create};
+use crate::node::Node;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -77,12 +79,11 @@ fn streams_that_need_a_leader_end_over_several_turns() {
     assert!(left[0] > 2_000 && left.last() == Some(&0), "{left:?}");
 }
 
-#[test]
-fn writes_pass_the_revocations_of_leases_that_expire_together() {
-    const LEASES: i64 = 200;
-    let mut flood = Flood::new(1);
-    flood.peers[0].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
-    for lease in 1..=LEASES {
+const LEASES: u64 = 200;
+
+/// Grants leases with 128 keys each, and lets them expire together.
+fn expire_many_leases(flood: &mut Flood) {
+    for lease in 1..=LEASES as i64 {
         flood.time(0, GRANT, &LeaseGrantRequest { id: lease, ttl: 1_000 });
         let nth = |n| {
             op(Request::RequestPut(PutRequest { lease, ..put(&format!("{n}/{lease}"), vec![]) }))
@@ -93,11 +94,28 @@ fn writes_pass_the_revocations_of_leases_that_expire_together() {
             &TxnRequest { success: (0..128).map(nth).collect(), ..Default::default() },
         );
     }
-    let leases = |it: &Flood| it.fixture.server.node().applier.lessor.len() as i64;
     flood.fixture.now_ms += 1_000_000;
     flood.expect_turns_until(|it| it.fixture.server.node().expired_leases() > 0);
+}
+
+fn leases(flood: &Flood) -> u64 {
+    flood.fixture.server.node().applier.lessor.len() as u64
+}
+
+#[test]
+fn writes_pass_the_revocations_of_leases_that_expire_together() {
+    let mut flood = Flood::new(1);
+    expire_many_leases(&mut flood);
     flood.time(0, PUT, &put("a", vec![]));
     assert!(leases(&flood) > LEASES / 2, "{}", leases(&flood));
     flood.expect_turns_until(|it| leases(it) == 0);
-    assert_eq!(flood.fixture.server.node().expired_leases(), LEASES as u64);
+    assert_eq!(flood.fixture.server.node().expired_leases(), LEASES);
+}
+
+#[test]
+fn leases_expire_slowly_while_a_checkpoint_is_behind() {
+    let mut flood = with_stalled_checkpoint(Node::is_choked);
+    expire_many_leases(&mut flood);
+    assert!(flood.expect_turns_until(|it| leases(it) <= LEASES / 2) > 300);
+    assert!(flood.fixture.server.node().is_choked());
 }

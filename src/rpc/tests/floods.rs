@@ -359,7 +359,7 @@ fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
 }
 
 /// Returns a server with a stalled checkpoint. Puts add dirty pages until `has_backpressure` returns true.
-fn with_stalled_checkpoint(has_backpressure: fn(&Node) -> bool) -> Flood {
+pub fn with_stalled_checkpoint(has_backpressure: fn(&Node) -> bool) -> Flood {
     let mut flood = Flood::new(2);
     flood.fixture.holds_store = true;
     let budget = MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 };
