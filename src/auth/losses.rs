@@ -23,7 +23,7 @@ const BACKLOG_STEPS_MAX: usize = if cfg!(test) { 1_000 } else { 2 << 20 };
 /// It is also behind if one user has this many of them.
 const BACKLOG_MAX: usize = 64;
 /// The check of a user is slow if it may take more steps.
-const QUICK_STEPS_MAX: usize = if cfg!(test) { 500 } else { 4_000 };
+pub(crate) const QUICK_STEPS_MAX: usize = if cfg!(test) { 500 } else { 4_000 };
 /// A check searches this many doubted ranges one by one. With more, it searches from the first to the last.
 const SEARCHED_RANGES_MAX: usize = if cfg!(test) { 2 } else { 32 };
 
@@ -55,19 +55,32 @@ struct Left {
 impl Left {
     fn has_lost(&self, unions: &Unions, (start, end): &Interval) -> bool {
         let overlapping = overlapping(&self.doubted, start, end);
-        unions.charge(1 + overlapping.len().min(SEARCHED_RANGES_MAX));
-        let is_lost = |from: &Bytes, until: &Option<Bytes>| {
-            let until = [until, end].into_iter().filter_map(|it| it.as_deref()).min();
-
-            !self.rights.cover(unions, Right::Read, from.max(start), until)
+        unions.charge(1);
+        let (Some((first, _)), Some((_, last))) = (overlapping.first(), overlapping.last()) else {
+            return false;
         };
-        match overlapping {
-            [(from, _), .., (_, until)] if overlapping.len() > SEARCHED_RANGES_MAX => {
-                is_lost(from, until)
-            }
-            _ => overlapping.iter().any(|(from, until)| is_lost(from, until)),
+        let clipped = |from, until| clip((from, until), (start, end));
+        let is_lost = |(from, until)| {
+            unions.charge(self.rights.free_steps());
+            !self.rights.cover(unions, Right::Read, from, until)
+        };
+        if !(2..=SEARCHED_RANGES_MAX).contains(&overlapping.len()) {
+            return is_lost(clipped(first, last));
         }
+        // Most watchers have their whole range from one permission.
+        let mut steps = 0;
+        let is_kept = self.rights.surely_read(clipped(first, last), &mut steps);
+        unions.charge(steps);
+        !is_kept && overlapping.iter().any(|(from, until)| is_lost(clipped(from, until)))
     }
+}
+
+/// The common part of two ranges that overlap.
+fn clip<'a>(
+    a: (&'a Bytes, &'a Option<Bytes>),
+    b: (&'a Bytes, &'a Option<Bytes>),
+) -> (&'a [u8], Option<&'a [u8]>) {
+    (a.0.max(b.0), [a.1, b.1].into_iter().filter_map(|it| it.as_deref()).min())
 }
 
 impl Losses {
@@ -131,6 +144,11 @@ impl Losses {
         after: &Arc<Rights>,
         users: usize,
     ) {
+        if let [(first, _), .., (_, last)] = &doubted[..]
+            && after.surely_read((first, last.as_deref()), &mut 0)
+        {
+            return;
+        }
         // Testing many ranges for each of many users would take longer than a needless check of the streams.
         if after.unreadable(doubted, COPIED_RANGES_MAX).is_none_or(|it| !it.is_empty()) {
             let mut lost = self.take(user);
@@ -286,6 +304,25 @@ mod tests {
         }
         losses.forget(1_000);
         assert!(!losses.is_check_behind());
+    }
+
+    #[test]
+    fn ranges_within_one_that_remains_are_no_loss() {
+        let mut losses = Losses::default();
+        losses.note("u", &ranges(0b10101).into(), &rights(0b11111), 1);
+        assert_eq!(losses.count(), 0);
+    }
+
+    #[test]
+    fn check_counts_its_short_searches_and_needs_one_within_a_remaining_range() {
+        let doubted: Arc<[Interval]> = ranges(0b10101).into();
+        let left = Left { number: 1, doubted, rights: rights(0b00111) };
+        let [two, one] = [3, 1].map(|to| {
+            let unions = Unions::default();
+            assert!(!left.has_lost(&unions, &range(0, to)));
+            unions.steps()
+        });
+        assert_eq!([two, one], [2, 3]);
     }
 
     proptest! {

@@ -120,6 +120,23 @@ impl Rights {
         self.reach(unions, right, (start, end), |it| it.is_some_and(|it| it.is_none_or(reaches)))
     }
 
+    /// Whether a short search shows that the roles may read `[start, end)`. Adds its steps to `spent`.
+    pub fn surely_read(&self, (start, end): (&[u8], Option<&[u8]>), spent: &mut usize) -> bool {
+        let allowed = FREE_STEPS.max(self.key_steps);
+        let mut left = allowed;
+        let found = self.search(Right::Read, (start, end), &mut left);
+        *spent += allowed - left;
+        found
+            .ok()
+            .flatten()
+            .is_some_and(|until| until.is_none_or(|it| end.is_some_and(|end| end <= it)))
+    }
+
+    /// The steps of a typical check that [`Unions::steps`] does not count.
+    pub fn free_steps(&self) -> usize {
+        FREE_STEPS.min(2 * self.key_steps)
+    }
+
     /// Passes `then` the end of a permitted range from `key` on. That range need not be followed beyond `enough`.
     #[inline]
     pub fn reach<T>(

@@ -522,7 +522,7 @@ fn check_searches_only_the_doubted_part_of_a_range() {
     let since = fixture.auth.losses.count();
     fixture.do_all([delete_role("spare")]);
     assert!(!fixture.auth.has_lost(&fixture.who(&names[0]), since, (b"k000", b"k200")));
-    assert!(fixture.auth.check_steps() < 250, "{}", fixture.auth.check_steps());
+    assert!(fixture.auth.check_steps() < 400, "{}", fixture.auth.check_steps());
 }
 
 #[test]

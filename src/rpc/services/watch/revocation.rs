@@ -3,13 +3,14 @@
 //! After each loss of a right to read (`auth::losses`), a pass checks all streams in bounded steps. Until it ends, each watcher
 //! is also checked before it gets events. The checks use the name of the stream's user, because its token may have expired.
 //!
-//! A user with thousands of ranges can take milliseconds. While such users delay the pass, further passes check only the others.
+//! A user with thousands of ranges or watchers can take long. While such users delay the pass, further passes check only the others.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::{Control, StreamSink, WatchCall, Watching, grpc_proxy};
+use crate::auth::losses::QUICK_STEPS_MAX;
 use crate::auth::{Auth, Identity};
 use crate::grpc::Code;
 use crate::h2::StreamId;
@@ -135,8 +136,10 @@ pub struct Revocations {
 struct Pass {
     /// Whether it skips the users whose check is slow.
     is_quick: bool,
-    /// The steps that it has spent on such users.
-    slow_steps: usize,
+    /// The steps that its checks have taken.
+    steps: usize,
+    /// In a quick pass: those of each user.
+    user_steps: BTreeMap<String, usize>,
     /// The number of losses at its beginning.
     losses: u64,
     /// The time of its last step.
@@ -149,7 +152,7 @@ struct Pass {
 
 impl Pass {
     fn is_delayed(&self) -> bool {
-        self.slow_steps > EVENT_STEPS_MAX
+        self.steps > EVENT_STEPS_MAX
     }
 }
 
@@ -202,8 +205,15 @@ impl Core {
             return false;
         }
         let (losses, step_ms) = (losses.count(), self.now_ms);
-        let new =
-            |is_quick| Pass { is_quick, slow_steps: 0, losses, step_ms, last: None, rest: None };
+        let new = |is_quick| Pass {
+            is_quick,
+            steps: 0,
+            user_steps: BTreeMap::new(),
+            losses,
+            step_ms,
+            last: None,
+            rest: None,
+        };
         let revocations = &mut self.watch.revocations;
         let mut pass = revocations.pass.take().unwrap_or_else(|| new(false));
         if pass.is_delayed()
@@ -230,28 +240,30 @@ impl Core {
     fn step_pass(&mut self, connections: &mut Connections, pass: &mut Pass) -> bool {
         let passed_ms =
             self.now_ms.saturating_sub(std::mem::replace(&mut pass.step_ms, self.now_ms));
-        // Slow checks make the iterations long themselves, and the quick pass covers the other users.
-        let factor_max = if pass.is_delayed() { 1 } else { CHECKS_FACTOR_MAX };
-        let factor = (passed_ms / CHECKS_INTERVAL_MS).clamp(1, factor_max);
+        let factor = (passed_ms / CHECKS_INTERVAL_MS).clamp(1, CHECKS_FACTOR_MAX);
         let mut checks = CHECKS_PER_TURN * factor as usize;
         while checks > 0 {
             let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
             let Some(&key) = self.watch.revocations.streams.range(after).next() else {
                 return false;
             };
-            let (auth, call) = (
-                &self.node.applier.auth,
-                connections.stream(key).and_then(|(it, stream)| it.calls.get(&stream)),
-            );
-            let is_slow = call.and_then(user_of).is_some_and(|who| auth.losses.is_slow(&who.user));
+            let auth = &self.node.applier.auth;
+            let call = connections.stream(key).and_then(|(it, stream)| it.calls.get(&stream));
+            let user = call.and_then(user_of).filter(|_| pass.is_quick).map(|who| who.user.clone());
+            let is_skipped = user.as_ref().is_some_and(|user| {
+                auth.losses.is_slow(user)
+                    || pass.user_steps.get(user).is_some_and(|it| *it > QUICK_STEPS_MAX)
+            });
             let from = pass.rest.filter(|it| it.0 == key).map_or(i64::MIN, |it| it.1);
-            let steps = auth.check_steps();
-            let rest = match pass.is_quick && is_slow {
+            let before = auth.check_steps();
+            let rest = match is_skipped {
                 true => None,
                 false => self.check_stream(connections, (key, from), &mut checks),
             };
-            if is_slow {
-                pass.slow_steps += self.node.applier.auth.check_steps() - steps;
+            let steps = self.node.applier.auth.check_steps() - before;
+            pass.steps += steps;
+            if let Some(user) = user.filter(|_| steps > 0) {
+                *pass.user_steps.entry(user).or_default() += steps;
             }
             match rest {
                 Some(id) => pass.rest = Some((key, id)),
