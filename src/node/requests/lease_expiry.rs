@@ -1,8 +1,9 @@
 //! The leader revokes leases that have expired.
 //!
-//! No write can pass these revocations in the log. So only a few milliseconds of them are unapplied at a time.
+//! No write can pass these revocations in the log. So only a few milliseconds of them are unapplied at a time. Leases with few
+//! keys have a lane of their own, so that they do not wait for millions of keys.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message;
 
@@ -14,18 +15,28 @@ use crate::node::{Node, PageWait};
 use crate::proto::etcdserverpb::LeaseRevokeRequest;
 use crate::raft::{LogIndex, Term};
 
-/// The limit on the cost (`store::cost`) of the unapplied revocations.
-const WINDOW_COST: u64 = 9_000_000;
+/// The limit on the cost (`store::cost`) of the unapplied revocations of a lane.
+const WINDOW_COST: u64 = 4_500_000;
 /// The cost of revoking a lease, and of each of its keys without their bytes. They may all be on different pages.
 const KEY_COST: u64 = 2_000;
+/// A lease with about eight keys is still cheap.
+const CHEAP_COST_MAX: u64 = 10 * KEY_COST;
 /// The assumed cost of a lease whose keys are not in memory.
-const COLD_COST: u64 = WINDOW_COST / 64;
-/// The cost for each millisecond while writes are throttled. Otherwise changed pages would soon stop all other writes.
+const COLD_COST: u64 = WINDOW_COST / 32;
+/// The cost of a lane for each millisecond while writes are throttled. Otherwise changed pages would soon stop all other writes.
 const THROTTLED_COST_PER_MS: u64 = 50_000;
 
 #[derive(Default)]
 pub(super) struct Expiries {
-    /// Expired leases that wait for room in the window.
+    /// For cheap leases, and for the others.
+    lanes: [Lane; 2],
+    /// The lane of each lease that waits, and whether it was moved to the front.
+    queued: BTreeMap<LeaseId, (usize, bool)>,
+}
+
+#[derive(Default)]
+struct Lane {
+    /// Expired leases that wait for room in the window. One that was moved to the front has its old place too.
     due: VecDeque<LeaseId>,
     /// For each turn that has proposed revocations: its term, its last entry and their cost.
     proposed: Vec<(Term, LogIndex, u64)>,
@@ -33,11 +44,21 @@ pub(super) struct Expiries {
     next_ms: u64,
 }
 
-/// Estimates the cost of a revocation, up to [`WINDOW_COST`]. Damage is reported when the entry is applied.
-fn revocation_cost(applier: &Applier, lease: i64) -> u64 {
-    let (mut keys, mut cost) =
-        (applier.mvcc.reader(applier.store.view()).keys_of_lease(lease), KEY_COST);
-    while cost < WINDOW_COST
+impl Expiries {
+    /// Lets a lease go first, because a renewal waits for its revocation, and with that the later ones of the same stream.
+    pub fn expedite(&mut self, lease: LeaseId) {
+        if let Some((lane, is_moved @ false)) = self.queued.get_mut(&lease) {
+            *is_moved = true;
+            self.lanes[*lane].due.push_front(lease);
+        }
+    }
+}
+
+/// Estimates the cost of a revocation, until that exceeds `most`. Damage is reported when the entry is applied.
+fn count_cost(applier: &Applier, lease: LeaseId, most: u64) -> u64 {
+    let mut keys = applier.mvcc.reader(applier.store.view()).keys_of_lease(lease.0);
+    let mut cost = KEY_COST;
+    while cost <= most
         && let Ok(Some(key)) = keys.next()
     {
         cost += KEY_COST + key.len() as u64;
@@ -65,67 +86,92 @@ impl Node {
         if self.refuses_writes() {
             self.requests.expiry_held_until_ms = now_ms + 2 * self.options.election_ms;
         }
-        let mut open = self.expiry_cost();
-        if !self.may_expire_leases()
-            || open >= WINDOW_COST
-            || now_ms < self.requests.expiries.next_ms
-        {
+        if !self.may_expire_leases() {
             return;
         }
-        let due = &mut self.requests.expiries.due;
-        if due.is_empty() {
-            *due = self.applier.lessor.expired(now_ms, LEASE_REVOKES_PER_TURN).into();
+        if self.takes_expired_leases() {
+            for lease in self.applier.lessor.expired(now_ms, LEASE_REVOKES_PER_TURN) {
+                if !self.requests.expiries.queued.contains_key(&lease) {
+                    let lane =
+                        usize::from(self.revocation_cost(lease, CHEAP_COST_MAX) > CHEAP_COST_MAX);
+                    self.requests.expiries.queued.insert(lease, (lane, false));
+                    self.requests.expiries.lanes[lane].due.push_back(lease);
+                }
+            }
         }
-        if due.is_empty() {
-            return;
+        for lane in [0, 1] {
+            if self.next_revocation_ms(lane).is_some_and(|it| it <= now_ms) {
+                self.propose_revocations(lane, now_ms);
+            }
         }
+    }
+
+    /// Further leases would only wait behind the cheap ones.
+    fn takes_expired_leases(&self) -> bool {
+        self.requests.expiries.lanes[0].due.len() < LEASE_REVOKES_PER_TURN
+    }
+
+    fn revocation_cost(&mut self, lease: LeaseId, most: u64) -> u64 {
+        let probe = |applier: &Applier| _ = count_cost(applier, lease, most);
+        match self.waits_for_pages(&mut PageWait::default(), probe) {
+            true => COLD_COST,
+            false => count_cost(&self.applier, lease, most),
+        }
+    }
+
+    fn propose_revocations(&mut self, lane: usize, now_ms: u64) {
         // An unapplied entry may grant the same lease ID again, after a client has revoked the old lease. A revocation
         // after that entry would hit the new lease.
         let unapplied = self.raft.unapplied();
         let granted: BTreeSet<i64> =
             unapplied.filter_map(|entry| envelope::granted_lease(&entry.data)).collect();
-        let before = open;
-        while (open < WINDOW_COST)
-            && let Some(lease @ LeaseId(id)) = self.requests.expiries.due.pop_front()
-        {
+        let (open, mut cost) = (self.unapplied_cost(lane), 0);
+        for _ in 0..LEASE_REVOKES_PER_TURN {
+            let Expiries { lanes, queued } = &mut self.requests.expiries;
+            let Some(lease) = lanes[lane].due.pop_front_if(|_| open + cost < WINDOW_COST) else {
+                break;
+            };
             // While it has waited, the lease may have been replaced, or extended after an election.
-            if !self.applier.lessor.is_expired(lease, now_ms) || granted.contains(&id) {
+            if queued.remove(&lease).is_none()
+                || !self.applier.lessor.is_expired(lease, now_ms)
+                || granted.contains(&lease.0)
+            {
                 continue;
             }
             self.requests.expired_leases += 1;
-            let request = LeaseRevokeRequest { id }.encode_to_vec();
+            let request = LeaseRevokeRequest { id: lease.0 }.encode_to_vec();
             // With auth enabled, a revocation needs write permission for all keys of the lease.
             let root = self.applier.auth.root();
             // If the proposal is rejected, the lessor reports the lease as expired again later.
             if self.propose_as_leader(root.as_ref(), Kind::LeaseRevoke, &request).is_some() {
-                let probe = |applier: &Applier| _ = revocation_cost(applier, id);
-                open += match self.waits_for_pages(&mut PageWait::default(), probe) {
-                    true => COLD_COST,
-                    false => revocation_cost(&self.applier, id),
-                };
+                cost += self.revocation_cost(lease, WINDOW_COST);
             }
         }
-        if self.is_choked() {
-            self.requests.expiries.next_ms = now_ms + (open - before) / THROTTLED_COST_PER_MS;
-        }
+        let pause_ms = if self.is_choked() { cost / THROTTLED_COST_PER_MS } else { 0 };
         let (term, applied) = (self.raft.term(), LogIndex(self.applier.applied_index()));
-        let proposed = &mut self.requests.expiries.proposed;
+        let Lane { proposed, next_ms, .. } = &mut self.requests.expiries.lanes[lane];
+        *next_ms = now_ms + pause_ms;
         proposed.retain(|it| it.0 == term && it.1 > applied);
-        proposed.extend((open > before).then(|| (term, self.raft.last_index(), open - before)));
+        proposed.extend((cost > 0).then(|| (term, self.raft.last_index(), cost)));
     }
 
     /// The estimated cost of the revocations that this leader has proposed and not yet applied.
-    fn expiry_cost(&self) -> u64 {
+    fn unapplied_cost(&self, lane: usize) -> u64 {
         let (term, applied) = (self.raft.term(), LogIndex(self.applier.applied_index()));
-        let proposed = self.requests.expiries.proposed.iter();
+        let proposed = self.requests.expiries.lanes[lane].proposed.iter();
         proposed.filter(|it| it.0 == term && it.1 > applied).map(|it| it.2).sum()
+    }
+
+    /// `None` if the lane is empty, or waits for entries to be applied.
+    fn next_revocation_ms(&self, lane: usize) -> Option<u64> {
+        let Lane { due, next_ms, .. } = &self.requests.expiries.lanes[lane];
+        (!due.is_empty() && self.unapplied_cost(lane) < WINDOW_COST).then_some(*next_ms)
     }
 
     /// When [`Node::expire_leases`] has work. Other members than the leader would busy-loop on an expired lease.
     pub(in crate::node) fn next_expiry_ms(&self, now_ms: u64) -> Option<u64> {
-        let due = (!self.requests.expiries.due.is_empty()).then_some(now_ms);
-        let next = due.or_else(|| self.applier.lessor.next_deadline());
-        let next = next.map(|it| it.max(self.requests.expiries.next_ms));
-        next.filter(|_| self.may_expire_leases() && self.expiry_cost() < WINDOW_COST)
+        let next = self.applier.lessor.next_deadline().filter(|_| self.takes_expired_leases());
+        let due = [0, 1].map(|lane| self.next_revocation_ms(lane).map(|it| it.max(now_ms)));
+        due.into_iter().chain([next]).flatten().min().filter(|_| self.may_expire_leases())
     }
 }

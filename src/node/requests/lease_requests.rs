@@ -421,6 +421,7 @@ impl Node {
             RequestKind::Renew if lessor.is_expired(lease, now_ms) => {
                 // The revocation may already be in the log, so the lease cannot be renewed. And a client must not hear
                 // that it is gone while its keys still exist.
+                self.requests.expiries.expedite(lease);
                 let waiting = self.requests.leases.expiring.entry(lease).or_default();
                 // A retry of a request that is already waiting must not add a second copy.
                 if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
