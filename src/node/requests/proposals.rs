@@ -289,6 +289,10 @@ impl Node {
         self.requests.proposals.len()
     }
 
+    pub(crate) fn is_proposal_open(&self, id: u64) -> bool {
+        self.requests.proposals.is_open(id)
+    }
+
     /// The number of proposals that have failed since startup.
     pub fn failed_proposals(&self) -> u64 {
         self.requests.proposals.failed_total

@@ -1,15 +1,19 @@
 //! Clients that leave many calls, watchers or leases behind.
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, frame};
 use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
 use super::floods::with_stalled_checkpoint;
 use super::greedy_streams::{WATCH, create};
+use crate::lease::LeaseId;
+use crate::mvcc::Interval;
 use crate::node::Node;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
-    LeaseGrantRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest,
+    WatchCreateRequest, WatchRequest,
 };
+use crate::proto::v3lockpb::LockRequest;
 
 #[test]
 fn reads_go_on_while_the_range_watchers_of_a_closed_connection_are_cancelled() {
@@ -29,6 +33,53 @@ fn reads_go_on_while_the_range_watchers_of_a_closed_connection_are_cancelled() {
     }
     assert!((15_000..20_000).contains(&flood.watchers()), "{}", flood.watchers());
     flood.expect_turns_until(|it| it.watchers() == 0);
+}
+
+#[test]
+fn calls_of_a_closed_connection_do_not_wait_for_the_watchers_of_another() {
+    let mut flood = Flood::new(2);
+    let stream = flood.stream(0, WATCH);
+    flood.repeat(stream, &create("b".into()), 50_000);
+    for _ in 0..40 {
+        let stream = flood.stream(1, WATCH);
+        flood.repeat(stream, &create("b".into()), 1);
+    }
+    flood.expect_turns_until(|it| it.watchers() == 50_040);
+    (0..2).for_each(|at| flood.fixture.server.disconnect(flood.peers[at].id));
+    flood.turn();
+    assert_eq!(streams(&flood.fixture), 0);
+    assert!(flood.watchers() > 30_000, "{}", flood.watchers());
+}
+
+#[test]
+fn keys_of_lock_calls_that_end_together_are_all_deleted() {
+    let mut flood = Flood::new(3);
+    let count = crate::rpc::PENDING_PROPOSALS_MAX as i64 + 500;
+    for lease in 1..=count {
+        flood.call(lease as usize % 3, GRANT, &LeaseGrantRequest { id: lease, ttl: 1_000_000 });
+        if lease % 500 == 0 {
+            flood.finish();
+        }
+    }
+    flood.finish();
+    let keys = |it: &Flood| {
+        let applier = &it.fixture.server.node().applier;
+        applier.mvcc.reader(applier.store.view()).count(Interval::new(b"l/", b"l0"), 0).unwrap()
+            as i64
+    };
+    let mut calls = Vec::new();
+    for lease in 1..=count {
+        let (at, lock) = (lease as usize % 3, LockRequest { name: "l".into(), lease });
+        calls.push((at, flood.peers[at].call(&mut flood.fixture, "/v3lockpb.Lock/Lock", &lock)));
+        if lease % 200 == 0 || lease == count {
+            flood.expect_turns_until(|it| keys(it) == lease);
+        }
+    }
+    for (at, stream) in calls {
+        flood.peers[at].send(&mut flood.fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
+    }
+    // The holder keeps its key.
+    flood.expect_turns_until(|it| keys(it) == 1);
 }
 
 /// Opens 2,000 streams with one watcher each on every connection.
@@ -110,6 +161,21 @@ fn writes_pass_the_revocations_of_leases_that_expire_together() {
     assert!(leases(&flood) > LEASES / 2, "{}", leases(&flood));
     flood.expect_turns_until(|it| leases(it) == 0);
     assert_eq!(flood.fixture.server.node().expired_leases(), LEASES);
+}
+
+#[test]
+fn lease_with_few_keys_or_a_waiting_renewal_is_revoked_before_many_large_ones() {
+    let mut flood = Flood::new(1);
+    let small = LEASES as i64 + 1;
+    // The others are granted within a second, and so expire before it.
+    flood.time(0, GRANT, &LeaseGrantRequest { id: small, ttl: 1_005 });
+    expire_many_leases(&mut flood);
+    let stream = flood.stream(0, "/etcdserverpb.Lease/LeaseKeepAlive");
+    flood.repeat(stream, &LeaseKeepAliveRequest { id: LEASES as i64 }, 1);
+    flood.fixture.now_ms += 5_000;
+    let is_gone = |it: &Flood, id| !it.fixture.server.node().applier.lessor.contains(LeaseId(id));
+    flood.expect_turns_until(|it| is_gone(it, small) && is_gone(it, LEASES as i64));
+    assert!(leases(&flood) > LEASES / 4, "{}", leases(&flood));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Releases the calls of closed connections, and the watchers of ended streams, over several turns.
 //!
-//! A client that exits can leave a million of them. This work has a budget of its own, so that it starves no reads. That is at
-//! least as large as the budget of the reads, which create watchers, so the backlog does not grow.
+//! A client that exits can leave a million of them. This work has a budget of its own, so that it starves no reads. That is about
+//! as large as the budget of the reads, which create watchers. Calls that wait here still count as memory.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -17,6 +17,8 @@ const CALL_COST: u64 = 200;
 const WATCH_STREAM_COST: u64 = 2_000;
 /// Such a call may also propose to delete its key.
 const LOCK_CALL_COST: u64 = 20_000;
+/// The closed connections take turns at this cost, because another client may wait for the lock of any of them.
+const QUANTUM_COST: u64 = 200_000;
 
 #[derive(Default)]
 pub struct Release {
@@ -28,8 +30,8 @@ pub struct Release {
 struct Closed {
     id: ConnId,
     calls: IntoIter<StreamId, Call>,
-    /// The tables of its streams, if they take long to free, and their length.
-    tables: Option<(Box<dyn Any>, usize)>,
+    /// The tables of its streams, which take long to free, and their length.
+    tables: (Box<dyn Any>, usize),
     /// The calls count as memory until all are released.
     _memory: Share,
 }
@@ -85,14 +87,14 @@ impl Core {
             needs_leader,
             audited,
         );
-        let tables = Some((Box::new(tables) as Box<dyn Any>, count));
-        self.release.closed.push_back(Closed {
+        let tables = (Box::new(tables) as Box<dyn Any>, count);
+        self.release.closed.push_front(Closed {
             id,
             calls: calls.into_iter(),
             tables,
             _memory: lasting,
         });
-        self.release_closed();
+        self.release_closed(self.scheduler.budget.apply());
     }
 
     fn release_call(&mut self, key: StreamKey, call: Call) {
@@ -100,25 +102,32 @@ impl Core {
         self.end_cancelled(key, call);
     }
 
-    fn release_closed(&mut self) {
-        while self.may_release()
-            && let Some(closed) = self.release.closed.front_mut()
+    /// Releases calls until this turn has cost `limit`.
+    fn release_closed(&mut self, limit: u64) {
+        while self.release.spent < limit
+            && let Some(mut closed) = self.release.closed.pop_front()
         {
-            if let Some((stream, call)) = closed.calls.next() {
-                let key = StreamKey::new(closed.id, stream);
-                self.release_call(key, call);
-            } else if let Some((_, streams)) = closed.tables.take() {
-                self.release.charge(streams as u64 * CALL_COST);
-            } else {
-                self.release.closed.pop_front();
+            let end = self.release.spent + QUANTUM_COST;
+            while self.release.spent < end
+                && let Some((stream, call)) = closed.calls.next()
+            {
+                self.release_call(StreamKey::new(closed.id, stream), call);
+            }
+            match closed.calls.len() {
+                0 => self.release.charge(closed.tables.1 as u64 * CALL_COST),
+                _ => self.release.closed.push_back(closed),
             }
         }
     }
 
     /// Uses the rest of this turn's budget, and begins that of the next turn.
     pub(crate) fn release_ended(&mut self) {
-        self.cancel_ended_watchers();
-        self.release_closed();
+        let budget = self.scheduler.budget.apply();
+        // The calls get a quarter of the budget, however many watchers wait.
+        self.release_closed(self.release.spent + budget / 4);
+        self.cancel_ended_watchers(0);
+        self.release_closed(budget);
+        self.propose_cleanups();
         self.needs_turn |= !self.may_release();
         self.release.spent = 0;
     }

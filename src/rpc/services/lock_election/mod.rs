@@ -7,6 +7,7 @@
 //!
 //! etcd's server implements these services with its own client library, so errors have the gRPC code Unknown.
 
+mod cleanups;
 mod ownership;
 mod search;
 
@@ -168,6 +169,7 @@ pub(crate) struct Service {
     /// IDs of the proposals whose lock or election calls have timed out while writing their key. Such a proposal may
     /// still be applied later, and the server may then have to delete the key that it wrote.
     pub timed_out: Latest,
+    cleanups: cleanups::Cleanups,
 }
 
 impl Core {

@@ -285,18 +285,7 @@ impl Core {
                 ..created_at(key, created)
             });
         }
-        // Propose as root, because the caller may have lost its permissions meanwhile.
-        let root = self.node.applier.auth.root();
-        let txn = prost::Message::encode_to_vec(&txn);
-        let cause = Some(crate::apply::envelope::Cause::WaitEnded);
-        let proposed = self.node.propose_because(root.as_ref(), Kind::Txn as u32, &txn, cause);
-        if let Ok(id) = proposed
-            && self.node.has_older_members()
-        {
-            // Older members do not rewrite a key that they find (rule 2), so the cleanup is attempted only once, as in
-            // etcd.
-            self.node.propose_only_once(id);
-        }
+        self.queue_cleanup(prost::Message::encode_to_vec(&txn));
     }
 }
 

@@ -560,12 +560,13 @@ impl Core {
         self.watch.progress.remove(&(call.due_ms, key));
         self.watch.revocations.streams.remove(&key);
         self.watch.ended.push(call.watchers.into_values());
-        self.cancel_ended_watchers();
+        self.cancel_ended_watchers(self.watch.ended.len() - 1);
     }
 
-    /// Cancels watchers of ended streams, as far as this turn [may release](Core::may_release) them.
-    pub(crate) fn cancel_ended_watchers(&mut self) {
+    /// Cancels watchers of ended streams, as far as this turn [may release](Core::may_release) them. Those of the `kept` oldest streams wait.
+    pub(crate) fn cancel_ended_watchers(&mut self, kept: usize) {
         while self.may_release()
+            && self.watch.ended.len() > kept
             && let Some(watchers) = self.watch.ended.last_mut()
         {
             let Some(watching) = watchers.next() else {
