@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::permissions::{ALL_KEYS, Interval, Right, ends_after, overlapping};
+use super::permissions::{ALL_KEYS, Interval, ends_after, overlapping};
 use super::rights::{Rights, Unions};
 
 /// A loss of more ranges is noted as the rights that are left, which needs no copy. A role can have thousands of both ranges and users.
@@ -26,6 +26,8 @@ const BACKLOG_MAX: usize = 64;
 pub(crate) const QUICK_STEPS_MAX: usize = if cfg!(test) { 500 } else { 4_000 };
 /// A check searches this many doubted ranges one by one. With more, it searches from the first to the last.
 const SEARCHED_RANGES_MAX: usize = if cfg!(test) { 2 } else { 32 };
+/// The steps of looking a range up in a union.
+const LOOKUP_STEPS: usize = 2;
 
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -60,18 +62,14 @@ impl Left {
             return false;
         };
         let clipped = |from, until| clip((from, until), (start, end));
-        let is_lost = |(from, until)| {
-            unions.charge(self.rights.free_steps());
-            !self.rights.cover(unions, Right::Read, from, until)
+        let is_lost = |range| {
+            unions.charge(LOOKUP_STEPS);
+            !self.rights.read_often(unions, range)
         };
-        if !(2..=SEARCHED_RANGES_MAX).contains(&overlapping.len()) {
+        if overlapping.len() > SEARCHED_RANGES_MAX || self.rights.has_union() {
             return is_lost(clipped(first, last));
         }
-        // Most watchers have their whole range from one permission.
-        let mut steps = 0;
-        let is_kept = self.rights.surely_read(clipped(first, last), &mut steps);
-        unions.charge(steps);
-        !is_kept && overlapping.iter().any(|(from, until)| is_lost(clipped(from, until)))
+        overlapping.iter().any(|(from, until)| is_lost(clipped(from, until)))
     }
 }
 
@@ -145,7 +143,7 @@ impl Losses {
         users: usize,
     ) {
         if let [(first, _), .., (_, last)] = &doubted[..]
-            && after.surely_read((first, last.as_deref()), &mut 0)
+            && after.surely_read((first, last.as_deref()))
         {
             return;
         }
@@ -314,15 +312,22 @@ mod tests {
     }
 
     #[test]
-    fn check_counts_its_short_searches_and_needs_one_within_a_remaining_range() {
-        let doubted: Arc<[Interval]> = ranges(0b10101).into();
-        let left = Left { number: 1, doubted, rights: rights(0b00111) };
-        let [two, one] = [3, 1].map(|to| {
-            let unions = Unions::default();
-            assert!(!left.has_lost(&unions, &range(0, to)));
-            unions.steps()
-        });
-        assert_eq!([two, one], [2, 3]);
+    fn many_checks_of_one_loss_take_one_lookup_each() {
+        let role = |key| {
+            Permissions::of(
+                [Permission {
+                    key: vec![key].into(),
+                    range_end: vec![key + 1].into(),
+                    ..Default::default()
+                }]
+                .iter(),
+            )
+        };
+        let rights: Arc<Rights> = Arc::new([0, 1, 2, 4].map(role).into_iter().collect());
+        let (left, unions) =
+            (Left { number: 1, doubted: ranges(0b101).into(), rights }, Unions::default());
+        assert!((0..1_000).all(|_| !left.has_lost(&unions, &range(0, 3))));
+        assert!((3_000..3_100).contains(&unions.steps()), "{}", unions.steps());
     }
 
     proptest! {

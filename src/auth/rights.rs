@@ -116,25 +116,23 @@ impl Rights {
     /// Whether the roles cover `[start, end)`. For an empty range, only `start` is checked.
     #[inline]
     pub fn cover(&self, unions: &Unions, right: Right, start: &[u8], end: Option<&[u8]>) -> bool {
-        let reaches = |until: &[u8]| end.is_some_and(|end| end <= until);
-        self.reach(unions, right, (start, end), |it| it.is_some_and(|it| it.is_none_or(reaches)))
+        self.reach(unions, right, (start, end), |it| reaches(it, end))
     }
 
-    /// Whether a short search shows that the roles may read `[start, end)`. Adds its steps to `spent`.
-    pub fn surely_read(&self, (start, end): (&[u8], Option<&[u8]>), spent: &mut usize) -> bool {
-        let allowed = FREE_STEPS.max(self.key_steps);
-        let mut left = allowed;
-        let found = self.search(Right::Read, (start, end), &mut left);
-        *spent += allowed - left;
-        found
-            .ok()
-            .flatten()
-            .is_some_and(|until| until.is_none_or(|it| end.is_some_and(|end| end <= it)))
+    /// Whether a short search shows that the roles may read `[start, end)`.
+    pub fn surely_read(&self, (start, end): (&[u8], Option<&[u8]>)) -> bool {
+        let found = self.search(Right::Read, (start, end), &mut FREE_STEPS.max(self.key_steps));
+        found.is_ok_and(|it| reaches(it, end))
     }
 
-    /// The steps of a typical check that [`Unions::steps`] does not count.
-    pub fn free_steps(&self) -> usize {
-        FREE_STEPS.min(2 * self.key_steps)
+    /// Whether the roles may read `[start, end)`. No step is free, because thousands of watchers may need the same search.
+    pub fn read_often(&self, unions: &Unions, (start, end): (&[u8], Option<&[u8]>)) -> bool {
+        self.counted_reach(unions, Right::Read, (start, end), |it| reaches(it, end))
+    }
+
+    /// Whether a check takes only one lookup now.
+    pub fn has_union(&self) -> bool {
+        lock(&self.state).1.strong_count() > 0
     }
 
     /// Passes `then` the end of a permitted range from `key` on. That range need not be followed beyond `enough`.
@@ -149,6 +147,17 @@ impl Rights {
         if let Ok(reach) = self.search(right, (key, enough), &mut { FREE_STEPS }) {
             return then(reach);
         }
+        self.counted_reach(unions, right, (key, enough), then)
+    }
+
+    /// Like [`Rights::reach`], but each step counts towards a union.
+    fn counted_reach<T>(
+        &self,
+        unions: &Unions,
+        right: Right,
+        (key, enough): (&[u8], Option<&[u8]>),
+        then: impl FnOnce(Reach<'_>) -> T,
+    ) -> T {
         if let reach @ Some(_) = self.joined.get().and_then(|it| it.permitted_until(right, key)) {
             return then(reach);
         }
@@ -228,6 +237,10 @@ impl Rights {
         }
         Ok(reach)
     }
+}
+
+fn reaches(reach: Reach<'_>, end: Option<&[u8]>) -> bool {
+    reach.is_some_and(|it| it.is_none_or(|until| end.is_some_and(|end| end <= until)))
 }
 
 /// Keeps the newest unions of roles.

@@ -258,7 +258,18 @@ impl Core {
             let before = auth.check_steps();
             let rest = match is_skipped {
                 true => None,
-                false => self.check_stream(connections, (key, from), &mut checks),
+                false => {
+                    // A quick pass must notice soon that a user is slow.
+                    let most = if pass.is_quick {
+                        checks.min(QUICK_STEPS_MAX / CHECK_STEPS)
+                    } else {
+                        checks
+                    };
+                    let mut left = most;
+                    let rest = self.check_stream(connections, (key, from), &mut left);
+                    checks -= most - left;
+                    rest
+                }
             };
             let steps = self.node.applier.auth.check_steps() - before;
             pass.steps += steps;
