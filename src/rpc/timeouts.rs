@@ -141,7 +141,7 @@ impl Server {
             return;
         }
         for id in self.connections.ids() {
-            while (self.core.may_release())
+            while self.core.may_release()
                 && let Some(connection) = self.connections.get(id)
                 && let Some(stream) = connection.needs_leader.pop_first()
             {

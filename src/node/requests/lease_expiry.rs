@@ -1,7 +1,7 @@
 //! The leader revokes leases that have expired.
 //!
 //! No write can pass these revocations in the log. So only a few milliseconds of them are unapplied at a time. Leases with few
-//! keys have a lane of their own, so that they do not wait for millions of keys.
+//! keys have a queue of their own, so that they do not wait for millions of keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ use crate::node::{Node, PageWait};
 use crate::proto::etcdserverpb::LeaseRevokeRequest;
 use crate::raft::{LogIndex, Term};
 
-/// The limit on the cost (`store::cost`) of the unapplied revocations of a lane.
+/// The limit on the cost (`store::cost`) of the unapplied revocations of a queue.
 const WINDOW_COST: u64 = 4_500_000;
 /// The cost of revoking a lease, and of each of its keys without their bytes. They may all be on different pages.
 const KEY_COST: u64 = 2_000;
@@ -23,19 +23,19 @@ const KEY_COST: u64 = 2_000;
 const CHEAP_COST_MAX: u64 = 10 * KEY_COST;
 /// The assumed cost of a lease whose keys are not in memory.
 const COLD_COST: u64 = WINDOW_COST / 32;
-/// The cost of a lane for each millisecond while writes are throttled. Otherwise changed pages would soon stop all other writes.
+/// The cost of a queue for each millisecond while writes are throttled. Otherwise changed pages would soon stop all other writes.
 const THROTTLED_COST_PER_MS: u64 = 50_000;
 
 #[derive(Default)]
 pub(super) struct Expiries {
     /// For cheap leases, and for the others.
-    lanes: [Lane; 2],
-    /// The lane of each lease that waits, and whether it was moved to the front.
+    queues: [Queue; 2],
+    /// The queue of each lease that waits, and whether it was moved to the front.
     queued: BTreeMap<LeaseId, (usize, bool)>,
 }
 
 #[derive(Default)]
-struct Lane {
+struct Queue {
     /// Expired leases that wait for room in the window. One that was moved to the front has its old place too.
     due: VecDeque<LeaseId>,
     /// For each turn that has proposed revocations: its term, its last entry and their cost.
@@ -47,9 +47,9 @@ struct Lane {
 impl Expiries {
     /// Lets a lease go first, because a renewal waits for its revocation, and with that the later ones of the same stream.
     pub fn expedite(&mut self, lease: LeaseId) {
-        if let Some((lane, is_moved @ false)) = self.queued.get_mut(&lease) {
+        if let Some((queue, is_moved @ false)) = self.queued.get_mut(&lease) {
             *is_moved = true;
-            self.lanes[*lane].due.push_front(lease);
+            self.queues[*queue].due.push_front(lease);
         }
     }
 }
@@ -92,23 +92,23 @@ impl Node {
         if self.takes_expired_leases() {
             for lease in self.applier.lessor.expired(now_ms, LEASE_REVOKES_PER_TURN) {
                 if !self.requests.expiries.queued.contains_key(&lease) {
-                    let lane =
+                    let queue =
                         usize::from(self.revocation_cost(lease, CHEAP_COST_MAX) > CHEAP_COST_MAX);
-                    self.requests.expiries.queued.insert(lease, (lane, false));
-                    self.requests.expiries.lanes[lane].due.push_back(lease);
+                    self.requests.expiries.queued.insert(lease, (queue, false));
+                    self.requests.expiries.queues[queue].due.push_back(lease);
                 }
             }
         }
-        for lane in [0, 1] {
-            if self.next_revocation_ms(lane).is_some_and(|it| it <= now_ms) {
-                self.propose_revocations(lane, now_ms);
+        for queue in [0, 1] {
+            if self.next_revocation_ms(queue).is_some_and(|it| it <= now_ms) {
+                self.propose_revocations(queue, now_ms);
             }
         }
     }
 
     /// Further leases would only wait behind the cheap ones.
     fn takes_expired_leases(&self) -> bool {
-        self.requests.expiries.lanes[0].due.len() < LEASE_REVOKES_PER_TURN
+        self.requests.expiries.queues[0].due.len() < LEASE_REVOKES_PER_TURN
     }
 
     fn revocation_cost(&mut self, lease: LeaseId, most: u64) -> u64 {
@@ -119,16 +119,16 @@ impl Node {
         }
     }
 
-    fn propose_revocations(&mut self, lane: usize, now_ms: u64) {
+    fn propose_revocations(&mut self, queue: usize, now_ms: u64) {
         // An unapplied entry may grant the same lease ID again, after a client has revoked the old lease. A revocation
         // after that entry would hit the new lease.
         let unapplied = self.raft.unapplied();
         let granted: BTreeSet<i64> =
             unapplied.filter_map(|entry| envelope::granted_lease(&entry.data)).collect();
-        let (open, mut cost) = (self.unapplied_cost(lane), 0);
+        let (open, mut cost) = (self.unapplied_cost(queue), 0);
         for _ in 0..LEASE_REVOKES_PER_TURN {
-            let Expiries { lanes, queued } = &mut self.requests.expiries;
-            let Some(lease) = lanes[lane].due.pop_front_if(|_| open + cost < WINDOW_COST) else {
+            let Expiries { queues, queued } = &mut self.requests.expiries;
+            let Some(lease) = queues[queue].due.pop_front_if(|_| open + cost < WINDOW_COST) else {
                 break;
             };
             // While it has waited, the lease may have been replaced, or extended after an election.
@@ -149,29 +149,29 @@ impl Node {
         }
         let pause_ms = if self.is_choked() { cost / THROTTLED_COST_PER_MS } else { 0 };
         let (term, applied) = (self.raft.term(), LogIndex(self.applier.applied_index()));
-        let Lane { proposed, next_ms, .. } = &mut self.requests.expiries.lanes[lane];
+        let Queue { proposed, next_ms, .. } = &mut self.requests.expiries.queues[queue];
         *next_ms = now_ms + pause_ms;
         proposed.retain(|it| it.0 == term && it.1 > applied);
         proposed.extend((cost > 0).then(|| (term, self.raft.last_index(), cost)));
     }
 
     /// The estimated cost of the revocations that this leader has proposed and not yet applied.
-    fn unapplied_cost(&self, lane: usize) -> u64 {
+    fn unapplied_cost(&self, queue: usize) -> u64 {
         let (term, applied) = (self.raft.term(), LogIndex(self.applier.applied_index()));
-        let proposed = self.requests.expiries.lanes[lane].proposed.iter();
+        let proposed = self.requests.expiries.queues[queue].proposed.iter();
         proposed.filter(|it| it.0 == term && it.1 > applied).map(|it| it.2).sum()
     }
 
-    /// `None` if the lane is empty, or waits for entries to be applied.
-    fn next_revocation_ms(&self, lane: usize) -> Option<u64> {
-        let Lane { due, next_ms, .. } = &self.requests.expiries.lanes[lane];
-        (!due.is_empty() && self.unapplied_cost(lane) < WINDOW_COST).then_some(*next_ms)
+    /// `None` if the queue is empty, or waits for entries to be applied.
+    fn next_revocation_ms(&self, queue: usize) -> Option<u64> {
+        let Queue { due, next_ms, .. } = &self.requests.expiries.queues[queue];
+        (!due.is_empty() && self.unapplied_cost(queue) < WINDOW_COST).then_some(*next_ms)
     }
 
     /// When [`Node::expire_leases`] has work. Other members than the leader would busy-loop on an expired lease.
     pub(in crate::node) fn next_expiry_ms(&self, now_ms: u64) -> Option<u64> {
         let next = self.applier.lessor.next_deadline().filter(|_| self.takes_expired_leases());
-        let due = [0, 1].map(|lane| self.next_revocation_ms(lane).map(|it| it.max(now_ms)));
+        let due = [0, 1].map(|queue| self.next_revocation_ms(queue).map(|it| it.max(now_ms)));
         due.into_iter().chain([next]).flatten().min().filter(|_| self.may_expire_leases())
     }
 }

@@ -576,7 +576,6 @@ impl Core {
             self.release.charge(CANCEL_COST);
             if let Some(slot) = watching.slot {
                 self.release.charge(self.interval_cost(slot));
-
                 self.watch.hub.cancel(slot);
             }
         }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::auth::Kind::RoleDelete;
 
-/// The users `u` and `v` have so many roles that their unions do not fit into memory together. Two roles permit `k5`.
+/// Grants 500 roles to the users `u` and `v`. The cache cannot hold the merged permissions of both. Two roles cover `k5/`.
 fn with_many_roles() -> (World, [String; 2]) {
     let mut world = World::new();
     for (name, keys) in (0..500).map(|n| (format!("r{n}"), n..n + 1)).chain([("lost".into(), 4..7)])
@@ -77,8 +77,8 @@ fn slow_checks_of_observers_are_spread_over_iterations_and_lose_no_leader() {
     }
 }
 
-/// Gives `u` and `v` further roles that they do not need, and `u` so many watchers that their check takes several iterations.
-fn with_spare_roles(count: usize) -> (World, u32, Vec<pb::AuthRoleDeleteRequest>) {
+/// Grants `count` redundant roles to `u` and `v`, and opens 20,000 watchers for `u`. Checking them takes several event-loop iterations.
+fn with_redundant_roles(count: usize) -> (World, u32, Vec<pb::AuthRoleDeleteRequest>) {
     let (mut world, _) = with_many_roles();
     let names = Vec::from_iter((0..count).map(|n| format!("spare{n}")));
     for name in &names {
@@ -106,7 +106,7 @@ fn auth_revision(world: &World) -> u64 {
 
 #[test]
 fn entries_that_take_rights_wait_while_the_check_is_behind() {
-    let (mut world, stream, deletions) = with_spare_roles(5);
+    let (mut world, stream, deletions) = with_redundant_roles(5);
     let (root, first) =
         (Identity { user: "root".to_owned(), revision: u64::MAX }, auth_revision(&world));
     for deletion in deletions {
@@ -129,7 +129,7 @@ fn entries_that_take_rights_wait_while_the_check_is_behind() {
 
 #[test]
 fn calls_that_take_rights_wait_before_the_log_while_the_check_is_behind() {
-    let (mut world, _, deletions) = with_spare_roles(3);
+    let (mut world, _, deletions) = with_redundant_roles(3);
     world.send("Auth/RoleDelete", &deletions[0]);
     while !world.fixture.server.node().is_stream_check_behind() {
         world.fixture.turn();
