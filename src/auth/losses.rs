@@ -1,9 +1,9 @@
-//! The rights to read that users have lost since the server last checked all open streams. None of this is replicated.
+//! The rights to read that users have lost since the server last checked their open streams. None of this is replicated.
 //!
 //! That check takes several event-loop iterations, and a right may return meanwhile. So the lost ranges are kept until its end.
-//! Losses are numbered from 1, and a stream remembers their count at its beginning.
+//! Losses are numbered from 1, and a stream remembers their count at its beginning. So only users with streams need any.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
@@ -22,26 +22,33 @@ const ALL_COPIED_RANGES_MAX: usize = 16 << 10;
 const BACKLOG_STEPS_MAX: usize = if cfg!(test) { 1_000 } else { 2 << 20 };
 /// It is also behind if one user has this many of them.
 const BACKLOG_MAX: usize = 64;
-/// The check of a user is slow if it may take more steps.
-pub(crate) const QUICK_STEPS_MAX: usize = if cfg!(test) { 500 } else { 4_000 };
 /// A check searches this many doubted ranges one by one. With more, it searches from the first to the last.
 const SEARCHED_RANGES_MAX: usize = if cfg!(test) { 2 } else { 32 };
 /// The steps of looking a range up in a union.
 const LOOKUP_STEPS: usize = 2;
 
+/// The name under which streams without a user are checked. No user can have it.
+pub(crate) const ANONYMOUS: &str = "";
+
 #[derive(Default)]
 pub(crate) struct Losses {
     count: u64,
-    /// All streams have been checked for this many.
-    checked: u64,
-    /// The number of the last `auth enable`. While that is unchecked, each name that is not in `users` has lost all keys with it.
-    enabled: u64,
+    /// The users that have streams.
+    tracked: BTreeSet<String>,
+    /// The users with unchecked losses.
     users: BTreeMap<String, Lost>,
-    is_check_behind: bool,
+    /// Those of `users` whose check has not begun.
+    due: Vec<String>,
+    /// The number of `users` whose backlog is full.
+    full: usize,
 }
 
 #[derive(Default)]
 struct Lost {
+    /// The number of the last loss.
+    last: u64,
+    /// The number of the last `auth enable` while that is unchecked, and otherwise 0.
+    enabled: u64,
     /// Disjoint ranges by their start, each with its end and the number of its last loss.
     ranges: BTreeMap<Bytes, (Option<Bytes>, u64)>,
     left: Vec<Left>,
@@ -88,23 +95,28 @@ impl Losses {
 
     #[inline]
     pub fn has_unchecked(&self) -> bool {
-        self.checked < self.count
+        !self.users.is_empty()
     }
 
     /// Whether further losses should wait for the check.
     #[inline]
     pub fn is_check_behind(&self) -> bool {
-        self.is_check_behind
+        self.full > 0
     }
 
-    /// Whether an unchecked `auth enable` follows the first `since` losses.
-    pub fn has_enabled(&self, since: u64) -> bool {
-        self.enabled > since.max(self.checked)
+    /// Notes the losses of `user` from now on.
+    pub fn track(&mut self, user: &str) {
+        self.tracked.insert(user.to_owned());
     }
 
-    /// Whether `user` may have an unchecked loss.
-    pub fn concerns(&self, user: &str) -> bool {
-        self.has_enabled(0) || self.users.contains_key(user)
+    /// Notes no further losses of `user`. The check of the earlier ones goes on.
+    pub fn untrack(&mut self, user: &str) {
+        self.tracked.remove(user);
+    }
+
+    /// Whether `user` has an unchecked `auth enable` that follows the first `since` losses.
+    pub fn has_enabled(&self, user: &str, since: u64) -> bool {
+        self.users.get(user).is_some_and(|it| it.enabled > since)
     }
 
     /// Whether a check for the losses of `user` may have to search its roles.
@@ -112,25 +124,28 @@ impl Losses {
         self.users.get(user).is_some_and(|it| !it.left.is_empty())
     }
 
-    /// Whether the checks for the losses of `user` may take long, however few its watchers are.
-    pub fn is_slow(&self, user: &str) -> bool {
-        self.users.get(user).is_some_and(|it| it.steps() > QUICK_STEPS_MAX)
+    /// The steps of the merges that the check of `user` may need, however few its watchers are.
+    pub fn merge_steps(&self, user: &str) -> usize {
+        self.users.get(user).map_or(0, Lost::steps)
     }
 
-    /// Forgets the first `checked` losses, for which all streams have been checked.
-    pub fn forget(&mut self, checked: u64) {
-        self.checked = checked;
-        let keeps_names = self.has_enabled(0);
-        self.users.retain(|_, Lost { ranges, left }| {
-            ranges.retain(|_, (_, number)| *number > checked);
-            left.retain(|it| it.number > checked);
-            keeps_names || !ranges.is_empty() || !left.is_empty()
-        });
-        self.note_backlog();
+    /// The users whose check must begin. None is returned again before [`Losses::forget`] has ended its check.
+    pub fn take_due(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.due)
     }
 
-    fn note_backlog(&mut self) {
-        self.is_check_behind = self.users.values().any(Lost::is_full);
+    /// Ends a check of all streams of `user` for the first `checked` losses.
+    pub fn forget(&mut self, user: String, checked: u64) {
+        let Some(mut lost) = self.users.remove(&user) else { return };
+        self.full -= usize::from(lost.is_full());
+        if lost.last > checked {
+            lost.ranges.retain(|_, (_, number)| *number > checked);
+            lost.left.retain(|it| it.number > checked);
+            lost.enabled = if lost.enabled > checked { lost.enabled } else { 0 };
+            self.full += usize::from(lost.is_full());
+            self.due.push(user.clone());
+            self.users.insert(user, lost);
+        }
     }
 
     /// Notes that `user` now has the rights `after`, and may have lost keys in the sorted ranges `doubted`.
@@ -142,6 +157,9 @@ impl Losses {
         after: &Arc<Rights>,
         users: usize,
     ) {
+        if !self.tracked.contains(user) {
+            return;
+        }
         if let [(first, _), .., (_, last)] = &doubted[..]
             && after.surely_read((first, last.as_deref()))
         {
@@ -149,38 +167,34 @@ impl Losses {
         }
         // Testing many ranges for each of many users would take longer than a needless check of the streams.
         if after.unreadable(doubted, COPIED_RANGES_MAX).is_none_or(|it| !it.is_empty()) {
-            let mut lost = self.take(user);
-            self.count += 1;
-            lost.note(doubted, after, self.count, users);
-            self.is_check_behind |= lost.is_full();
-            self.users.insert(user.to_owned(), lost);
+            let users = users.min(self.tracked.len());
+            self.add(user, |lost| lost.note(doubted, after, users));
         }
     }
 
-    /// Notes that authentication is enabled. `users` are all users, each with its rights unless it is root.
-    pub(super) fn note_enabled<'u>(
-        &mut self,
-        users: impl ExactSizeIterator<Item = (&'u str, Option<&'u Arc<Rights>>)>,
-    ) {
-        let (number, count) = (self.count + 1, users.len());
-        let users = users.map(|(name, readable)| {
-            let mut lost = self.take(name);
-            readable.into_iter().for_each(|it| lost.note(&ALL_KEYS, it, number, count));
-            (name.to_owned(), lost)
-        });
-        (self.users, self.count, self.enabled) = (users.collect(), number, number);
-        self.note_backlog();
+    /// Notes that authentication is enabled. `rights_of` returns the rights of a name, or `None` for a user with the root role.
+    pub(super) fn note_enabled(&mut self, rights_of: impl Fn(&str) -> Option<Arc<Rights>>) {
+        let tracked = std::mem::take(&mut self.tracked);
+        for user in &tracked {
+            self.add(user, |lost| {
+                lost.enabled = lost.last;
+                rights_of(user).iter().for_each(|it| lost.note(&ALL_KEYS, it, tracked.len()));
+            });
+        }
+        self.tracked = tracked;
     }
 
-    fn take(&mut self, user: &str) -> Lost {
-        self.users.remove(user).unwrap_or_else(|| {
-            let all = self.has_enabled(0).then(|| Left {
-                number: self.enabled,
-                doubted: ALL_KEYS.clone(),
-                rights: Arc::default(),
-            });
-            Lost { left: all.into_iter().collect(), ..Lost::default() }
-        })
+    /// Gives a new loss of `user` its number, and lets `note` add its ranges.
+    fn add(&mut self, user: &str, note: impl FnOnce(&mut Lost)) {
+        let lost = self.users.entry(user.to_owned()).or_insert_with(|| {
+            self.due.push(user.to_owned());
+            Lost::default()
+        });
+        self.count += 1;
+        lost.last = self.count;
+        self.full -= usize::from(lost.is_full());
+        note(lost);
+        self.full += usize::from(lost.is_full());
     }
 
     /// Whether `user` has an unchecked loss of a key in `range` that follows the first `since` losses.
@@ -191,14 +205,15 @@ impl Losses {
         range: impl Fn() -> Interval,
         since: u64,
     ) -> bool {
-        let Some(Lost { ranges, left }) = self.users.get(user) else {
-            return self.has_enabled(since);
+        let Some(Lost { ranges, left, .. }) = self.users.get(user).filter(|it| it.last > since)
+        else {
+            return false;
         };
         let range = range();
         let (start, end) = &range;
         let below = ranges.range::<Bytes, _>((Unbounded, end.as_ref().map_or(Unbounded, Excluded)));
-        let mut overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, start));
-        overlapping.any(|(_, (_, number))| *number > since)
+        let overlapping = below.rev().take_while(|(_, (end, _))| ends_after(end, start));
+        overlapping.inspect(|_| unions.charge(1)).any(|(_, (_, number))| *number > since)
             || left.iter().any(|it| it.number > since && it.has_lost(unions, &range))
     }
 }
@@ -213,7 +228,9 @@ impl Lost {
         self.left.len() >= BACKLOG_MAX || self.steps() >= BACKLOG_STEPS_MAX
     }
 
-    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, number: u64, users: usize) {
+    /// Adds the ranges of the last loss.
+    fn note(&mut self, doubted: &Arc<[Interval]>, after: &Arc<Rights>, users: usize) {
+        let number = self.last;
         let most = match self.left.len() < LEFT_MAX {
             true => COPIED_RANGES_MAX,
             false => COPIED_RANGES_MAX.max(ALL_COPIED_RANGES_MAX / users),
@@ -275,18 +292,28 @@ mod tests {
         Arc::new(ranges(bits).into_iter().map(role).collect())
     }
 
+    /// Tracks `u`, and so many others that there are `users`.
+    fn tracking(users: usize) -> Losses {
+        let mut losses = Losses::default();
+        losses.track("u");
+        (1..users).for_each(|it| losses.track(&it.to_string()));
+        losses
+    }
+
     #[test]
     fn large_loss_copies_no_ranges() {
-        let (mut losses, readable) = (Losses::default(), rights(0b10101));
-        losses.note_enabled([("u", Some(&readable))].into_iter());
+        let mut losses = tracking(1);
+        losses.note_enabled(|_| Some(rights(0b10101)));
         losses.note("u", &ranges(0b10101).into(), &Arc::default(), 1);
         assert!(losses.users["u"].ranges.is_empty());
     }
 
     #[test]
     fn series_of_large_losses_is_copied_only_for_few_users() {
-        for (users, is_copied) in [(1, true), (10_000, false)] {
-            let (mut losses, doubted) = (Losses::default(), ranges(0b10101).into());
+        for (tracked, users, is_copied) in
+            [(10_000, 1, true), (1, 10_000, true), (10_000, 10_000, false)]
+        {
+            let (mut losses, doubted) = (tracking(tracked), ranges(0b10101).into());
             (0..=LEFT_MAX).for_each(|_| losses.note("u", &doubted, &Arc::default(), users));
             assert_eq!(!losses.users["u"].ranges.is_empty(), is_copied);
         }
@@ -294,19 +321,21 @@ mod tests {
 
     #[test]
     fn backlog_depends_on_the_losses_of_one_user_and_not_on_the_number_of_users() {
-        let (mut losses, doubted, after) =
-            (Losses::default(), ranges(0b10101).into(), rights(0b10));
+        let (mut losses, doubted, after) = (tracking(10_000), ranges(0b10101).into(), rights(0b10));
         for round in 1..=BACKLOG_MAX {
-            (0..1_000).for_each(|user| losses.note(&user.to_string(), &doubted, &after, 10_000));
+            (1..=1_000).for_each(|user| losses.note(&user.to_string(), &doubted, &after, 10_000));
             assert_eq!(losses.is_check_behind(), round == BACKLOG_MAX);
         }
-        losses.forget(1_000);
+        for user in losses.take_due() {
+            assert!(losses.is_check_behind());
+            losses.forget(user, 1_000);
+        }
         assert!(!losses.is_check_behind());
     }
 
     #[test]
     fn ranges_within_one_that_remains_are_no_loss() {
-        let mut losses = Losses::default();
+        let mut losses = tracking(1);
         losses.note("u", &ranges(0b10101).into(), &rights(0b11111), 1);
         assert_eq!(losses.count(), 0);
     }
@@ -338,18 +367,20 @@ mod tests {
             checked in 0..8_usize,
             users in prop::sample::select(vec![1, 10_000]),
         ) {
-            let (mut losses, mut counts) = (Losses::default(), vec![0]);
+            let (mut losses, mut counts) = (tracking(1), vec![0]);
             for [(was_enabled, before), (is_enabled, after)] in states.array_windows() {
                 let (before, now) = (ranges(before.unwrap_or(0)), rights(after.unwrap_or(0)));
                 match (was_enabled, is_enabled) {
+                    // With many users, fewer ranges are copied.
+                    (true, true) if users > 1 => losses.add("u", |it| it.note(&before.into(), &now, users)),
                     (true, true) => losses.note("u", &before.into(), &now, users),
-                    (false, true) => losses.note_enabled(after.map(|_| ("u", Some(&now))).into_iter()),
+                    (false, true) => losses.note_enabled(|_| Some(now.clone())),
                     (_, false) => {}
                 }
                 counts.push(losses.count());
             }
             let checked = checked.min(states.len() - 1);
-            losses.forget(counts[checked]);
+            losses.take_due().into_iter().for_each(|it| losses.forget(it, counts[checked]));
             for (from, to) in (0..KEYS).flat_map(|from| (from + 1..=KEYS).map(move |to| (from, to))) {
                 let reads = |(is_enabled, keys): &(bool, Option<u8>)| {
                     !is_enabled || (from..to).all(|key| keys.unwrap_or(0) >> key & 1 == 1)
@@ -359,11 +390,11 @@ mod tests {
                 for began in (0..states.len()).filter(is_open) {
                     let has_lost = losses.has_lost(&Unions::default(), "u", || range(from, to), counts[began]);
                     prop_assert_eq!(has_lost, !states[began..].iter().all(reads));
-                    prop_assert!(!has_lost || (losses.has_unchecked() && losses.concerns("u")));
+                    prop_assert!(!has_lost || (losses.has_unchecked() && losses.due == ["u"]));
                 }
             }
-            losses.forget(losses.count());
-            prop_assert!(losses.users.is_empty() && !losses.concerns("u") && !losses.is_check_behind());
+            losses.take_due().into_iter().for_each(|it| losses.forget(it, losses.count()));
+            prop_assert!(!losses.has_unchecked() && losses.due.is_empty() && !losses.is_check_behind());
         }
     }
 }

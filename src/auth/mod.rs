@@ -284,17 +284,16 @@ impl Auth {
         let range = || {
             permissions::interval(Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end))
         };
-        (self.losses.has_enabled(since) && is_replaced())
+        (self.losses.has_enabled(&who.user, since) && is_replaced())
             || self.losses.has_lost(&self.unions, &who.user, range, since)
     }
 
     fn note_enabled(&mut self) {
         self.visited += self.users.len() as u64;
-        let users = self
-            .users
-            .iter()
-            .map(|(name, user)| (name.as_str(), (!user.is_root).then_some(&user.rights)));
-        self.losses.note_enabled(users);
+        self.losses.note_enabled(|name| match self.users.get(name) {
+            Some(user) => (!user.is_root).then(|| user.rights.clone()),
+            None => Some(Arc::default()),
+        });
     }
 
     /// Returns the end of the contiguous range starting at `key` on which `who` has `right`; `None` means unbounded.

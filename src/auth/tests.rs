@@ -64,6 +64,14 @@ impl Fixture {
         ]);
         fixture
     }
+
+    /// Lets all users have streams that begin now. Returns the number of losses so far.
+    fn open_streams(&mut self) -> u64 {
+        let Auth { users, losses, .. } = &mut self.auth;
+        users.keys().for_each(|it| losses.track(it));
+        losses.take_due().into_iter().for_each(|it| losses.forget(it, losses.count()));
+        losses.count()
+    }
 }
 
 fn enable() -> Request {
@@ -338,9 +346,9 @@ fn tokens_survive_snapshot_install_unless_user_or_password_changed() {
 #[test]
 fn root_loses_nothing_by_a_snapshot_with_new_passwords() {
     let mut fixture = Fixture::enabled();
-    let reopened = fixture.reopened();
+    let (since, reopened) = (fixture.open_streams(), fixture.reopened());
     let former = std::mem::replace(&mut fixture.auth, reopened);
-    let (root, since) = (former.root().unwrap(), former.losses.count());
+    let root = former.root().unwrap();
     fixture.do_all(["root", "alice", "root"].map(|name| change_password(name, "")));
     let mut arrived = fixture.reopened();
     arrived.take_tokens(former);
@@ -382,7 +390,7 @@ fn change_of_a_role_visits_its_ranges_once_for_all_users() {
     fixture.do_all(names.iter().flat_map(|it| [add_user(it, false), grant_role(it, "r")]));
     fixture.do_all(names.iter().flat_map(|it| [add_role(it), grant_role(it, it)]));
     fixture.do_all([grant_role("u50", "other")]);
-    let (visited, since) = (fixture.auth.visited(), fixture.auth.losses.count());
+    let (visited, since) = (fixture.auth.visited(), fixture.open_streams());
     fixture.do_all([revoke_permission("r", "k007", "")]);
     assert!(fixture.auth.visited() - visited < 1_000);
     for name in &names {
@@ -413,7 +421,7 @@ fn range_that_only_several_roles_cover_follows_each_change_of_them() {
             (grant_role("alice", "next"), true),
             (delete_role("next"), false),
         ] {
-            let since = fixture.auth.losses.count();
+            let since = fixture.open_streams();
             fixture.do_all([change]);
             let (auth, who) = (&fixture.auth, fixture.who("alice"));
             assert_eq!(auth.permits(&who, Right::Read, b"a", b"e").is_ok(), is_permitted);
@@ -431,11 +439,12 @@ fn snapshot_is_a_loss_only_for_the_users_whose_roles_have_changed() {
         grant_permission("b", Type::Read, "x", ""),
         grant_permission("b", Type::Read, "y", ""),
     ]);
-    let former = fixture.reopened();
+    let mut former = fixture.reopened();
+    ["alice", "bob"].iter().for_each(|it| former.losses.track(it));
     fixture.do_all([revoke_permission("b", "y", "")]);
     let mut arrived = fixture.reopened();
     arrived.take_tokens(former);
-    assert!(!arrived.losses.concerns("alice"));
+    assert_eq!(arrived.losses.take_due(), ["bob"]);
     assert_eq!(
         [b"x", b"y"].map(|key| arrived.has_lost(&fixture.who("bob"), 0, (key, b""))),
         [false, true]
@@ -457,7 +466,7 @@ fn large_loss_is_checked_quickly_for_a_range_that_many_permissions_join() {
         fixture.do_all(
             (0..20).map(|n| grant_permission("lost", Type::Read, &format!("{prefix}{n:03}"), "")),
         );
-        let since = fixture.auth.losses.count();
+        let since = fixture.open_streams();
         fixture.do_all([delete_role("lost")]);
         let (auth, who) = (&fixture.auth, fixture.who("alice"));
         assert!((0..1_000).all(|_| !auth.has_lost(&who, since, (b"k000", b"k200"))));
@@ -480,8 +489,7 @@ fn changes_of_a_small_role_merge_the_large_roles_of_its_users_once() {
         fixture.do_all(["even", "odd", "small", name].map(|role| grant_role(name, role)));
     }
     for _ in 0..20 {
-        let since = fixture.auth.losses.count();
-        fixture.auth.losses.forget(since);
+        let since = fixture.open_streams();
         fixture.do_all([
             grant_permission("small", Type::Read, "k", "l"),
             revoke_permission("small", "k", "l"),
@@ -493,7 +501,7 @@ fn changes_of_a_small_role_merge_the_large_roles_of_its_users_once() {
     }
     assert!(fixture.auth.check_steps() < 20_000, "{}", fixture.auth.check_steps());
     // The joined ranges must go with one of their roles.
-    let since = fixture.auth.losses.count();
+    let since = fixture.open_streams();
     fixture.do_all([revoke_permission("odd", &key(101), &key(102))]);
     assert!(fixture.auth.has_lost(&fixture.who("u7"), since, (b"k000", b"k200")));
 }
@@ -519,7 +527,7 @@ fn with_many_equal_roles() -> (Fixture, Vec<String>) {
 fn check_searches_only_the_doubted_part_of_a_range() {
     let (mut fixture, names) = with_many_equal_roles();
     fixture.do_all(["k010", "k020"].map(|key| grant_permission("spare", Type::Read, key, "")));
-    let since = fixture.auth.losses.count();
+    let since = fixture.open_streams();
     fixture.do_all([delete_role("spare")]);
     assert!(!fixture.auth.has_lost(&fixture.who(&names[0]), since, (b"k000", b"k200")));
     assert!(fixture.auth.check_steps() < 400, "{}", fixture.auth.check_steps());
@@ -531,7 +539,7 @@ fn users_share_the_joined_ranges_of_many_small_roles() {
     fixture.do_all(
         [("k", "l"), ("x", "y")].map(|(key, end)| grant_permission("spare", Type::Read, key, end)),
     );
-    let since = fixture.auth.losses.count();
+    let since = fixture.open_streams();
     fixture.do_all([delete_role("spare")]);
     for who in names.iter().map(|it| fixture.who(it)) {
         assert!(!fixture.auth.has_lost(&who, since, (b"k000", b"k200")));

@@ -147,11 +147,7 @@ impl Node {
 
     #[inline]
     pub(crate) fn is_stream_check_behind(&self) -> bool {
-        self.applier.auth.losses.is_check_behind() && self.requests.has_streams
-    }
-
-    pub(crate) fn set_has_streams(&mut self, has_streams: bool) {
-        self.requests.has_streams = has_streams;
+        self.applier.auth.losses.is_check_behind()
     }
 
     /// Sets the work on one entry in a turn. Without a driver for the store's writes, it must be unlimited.

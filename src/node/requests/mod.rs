@@ -56,8 +56,6 @@ pub(super) struct Requests {
     entry_cost: u64,
     batch_cost: u64,
     slices: Slices,
-    /// Whether clients have streams that must be checked after a loss of rights.
-    has_streams: bool,
     stopwatch: Stopwatch,
     pub dedup: Deduplicator,
     pub refusals: Vec<(u64, Refusal)>,
@@ -93,7 +91,6 @@ impl Requests {
             entry_cost: 0,
             batch_cost: APPLY_COST_MAX,
             slices: APPLY_SLICES,
-            has_streams: false,
             stopwatch: Stopwatch::default(),
             dedup: Deduplicator::default(),
             refusals: Vec::new(),

@@ -98,7 +98,7 @@ fn with_many_streams(connections: usize, headers: &[(&[u8], &[u8])]) -> Flood {
 }
 
 fn streams(fixture: &Fixture) -> usize {
-    fixture.server.core.watch.revocations.streams.len()
+    fixture.server.core.watch.revocations.stream_count()
 }
 
 #[test]

@@ -767,9 +767,9 @@ impl Core {
     /// delete the key that the call wrote, so that the key does not block later waiters.
     pub(crate) fn abandon_lock_call(&mut self, call: LockCall) {
         self.locks.count -= 1;
-        if call.access.is_some() {
+        if let Some(access) = &call.access {
             let key = StreamKey::new(call.caller.connection, call.caller.stream);
-            self.watch.revocations.streams.remove(&key);
+            self.watch.revocations.remove(&mut self.node.applier.auth.losses, access.user(), key);
         }
         if let Some(slot) = call.watcher {
             self.watch.hub.cancel(slot);

@@ -121,12 +121,10 @@ impl Core {
                 return self.fail_lock_call(connections, caller, error);
             }
             if caller.method == Method::Observe {
-                let access = Some(self.granted_access(connections, caller));
-                with_lock_call(connections, caller, |call| call.access = access);
-                self.watch
-                    .revocations
-                    .streams
-                    .insert(StreamKey::new(caller.connection, caller.stream));
+                let access = self.granted_access(connections, caller);
+                let key = StreamKey::new(caller.connection, caller.stream);
+                self.watch.revocations.add(&mut self.node.applier.auth.losses, access.user(), key);
+                with_lock_call(connections, caller, |call| call.access = Some(access));
             }
         }
         if self.has_room(Class::Scan) {

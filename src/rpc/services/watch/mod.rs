@@ -394,11 +394,10 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
-        let since = self.node.applier.auth.losses.count();
-        let guard = call.who.is_some().then(|| Box::new((Cell::new(since), range.clone())));
-        if call.watchers.is_empty() {
-            self.watch.revocations.streams.insert(stream);
-        }
+        let losses = &mut self.node.applier.auth.losses;
+        let guard =
+            call.who.is_some().then(|| Box::new((Cell::new(losses.count()), range.clone())));
+        self.watch.revocations.add(losses, call.user(), stream);
         let slot = self.watch.hub.create(
             NewWatcher {
                 stream,
@@ -558,7 +557,7 @@ impl Core {
     pub(crate) fn end_watches(&mut self, key: StreamKey, mut call: WatchCall) {
         self.watch.early.unsubscribe(key, &mut call.subscription);
         self.watch.progress.remove(&(call.due_ms, key));
-        self.watch.revocations.streams.remove(&key);
+        self.watch.revocations.remove(&mut self.node.applier.auth.losses, call.user(), key);
         self.watch.ended.push(call.watchers.into_values());
         self.cancel_ended_watchers(self.watch.ended.len() - 1);
     }

@@ -1,16 +1,16 @@
 //! Ends the watchers and Observe calls of users who have lost the permission, or were deleted.
 //!
-//! After each loss of a right to read (`auth::losses`), a pass checks all streams in bounded steps. Until it ends, each watcher
+//! After each loss of a right to read (`auth::losses`), a pass checks the streams of its user in bounded steps. Until it ends, each watcher
 //! is also checked before it gets events. The checks use the name of the stream's user, because its token may have expired.
 //!
-//! A user with thousands of ranges or watchers can take long. While such users delay the pass, further passes check only the others.
+//! A user with thousands of ranges or watchers can take long. So the passes get equal shares, and those that may need long merges begin later.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::{Control, StreamSink, WatchCall, Watching, grpc_proxy};
-use crate::auth::losses::QUICK_STEPS_MAX;
+use crate::auth::losses::{ANONYMOUS, Losses};
 use crate::auth::{Auth, Identity};
 use crate::grpc::Code;
 use crate::h2::StreamId;
@@ -27,6 +27,8 @@ const CHECKS_PER_TURN: usize = 2_000;
 /// After a long iteration, it checks that many for each 10 ms, because a watcher must end within a second.
 const CHECKS_INTERVAL_MS: u64 = 10;
 const CHECKS_FACTOR_MAX: u64 = 25;
+/// A pass makes way for the others after this many.
+const CHECKS_PER_STEP: usize = 100;
 /// Keys of this length count as one more check, and so do this many steps through the roles of a user.
 const CHECK_BYTES: usize = 4 << 10;
 const CHECK_STEPS: usize = 40;
@@ -56,9 +58,17 @@ impl Access {
     pub fn has_lost(&self, auth: &Auth, range: (&[u8], &[u8])) -> bool {
         match &self.who {
             Some(who) => check(auth, who, &self.since, range),
-            None => auth.losses.has_enabled(self.since.get()),
+            None => auth.losses.has_enabled(ANONYMOUS, self.since.get()),
         }
     }
+
+    pub fn user(&self) -> &str {
+        name_of(&self.who)
+    }
+}
+
+fn name_of(who: &Option<Box<Identity>>) -> &str {
+    who.as_ref().map_or(ANONYMOUS, |who| &who.user)
 }
 
 /// Whether `who` has lost a key of `range` after the first `since` losses. If not, no later check looks at those so far.
@@ -71,10 +81,14 @@ fn check(auth: &Auth, who: &Identity, since: &Cell<u64>, range: (&[u8], &[u8])) 
 }
 
 impl WatchCall {
+    pub(super) fn user(&self) -> &str {
+        name_of(&self.who)
+    }
+
     fn denies(&self, auth: &Auth, watching: &Watching) -> bool {
         match (&self.who, watching.guard.as_deref()) {
             (Some(who), Some((since, range))) => check(auth, who, since, range.bounds()),
-            _ => auth.losses.has_enabled(0),
+            _ => auth.losses.has_enabled(ANONYMOUS, 0),
         }
     }
 }
@@ -123,36 +137,53 @@ impl StreamSink<'_> {
     }
 }
 
-/// The passes over all streams.
+/// The streams of each user, and the passes over them.
 #[derive(Default)]
 pub struct Revocations {
-    pub streams: BTreeSet<StreamKey>,
-    pass: Option<Pass>,
-    quick_pass: Option<Pass>,
-    /// The number of losses at the beginning of the last quick pass.
-    quickly_checked: u64,
+    /// A watch stream that has had watchers without a user is also listed under [`ANONYMOUS`].
+    streams: BTreeMap<String, BTreeSet<StreamKey>>,
+    /// The passes by the value of `clock` at which they are due, and by their user.
+    passes: BTreeMap<(usize, String), Pass>,
+    /// The steps that a pass would have got with an equal share, if it had always waited.
+    clock: usize,
+    /// The time of the last step, while there are passes.
+    step_ms: Option<u64>,
 }
 
+#[derive(Default)]
 struct Pass {
-    /// Whether it skips the users whose check is slow.
-    is_quick: bool,
-    /// The steps that its checks have taken.
-    steps: usize,
-    /// In a quick pass: those of each user.
-    user_steps: BTreeMap<String, usize>,
-    /// The number of losses at its beginning.
-    losses: u64,
-    /// The time of its last step.
-    step_ms: u64,
+    /// The number of losses at its first step.
+    losses: Option<u64>,
     /// The last stream that it has checked.
     last: Option<StreamKey>,
     /// A stream that it has checked only up to a watch ID.
     rest: Option<(StreamKey, i64)>,
 }
 
-impl Pass {
-    fn is_delayed(&self) -> bool {
-        self.steps > EVENT_STEPS_MAX
+impl Revocations {
+    /// Checks a stream after each later loss of `user`.
+    pub fn add(&mut self, losses: &mut Losses, user: &str, key: StreamKey) {
+        if let Some(streams) = self.streams.get_mut(user) {
+            streams.insert(key);
+        } else {
+            losses.track(user);
+            self.streams.insert(user.to_owned(), [key].into());
+        }
+    }
+
+    /// Forgets a stream of `user` that has ended.
+    pub fn remove(&mut self, losses: &mut Losses, user: &str, key: StreamKey) {
+        for user in [user, ANONYMOUS] {
+            if self.streams.get_mut(user).is_some_and(|it| it.remove(&key) && it.is_empty()) {
+                losses.untrack(user);
+                self.streams.remove(user);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub fn stream_count(&self) -> usize {
+        self.streams.values().map(BTreeSet::len).sum()
     }
 }
 
@@ -197,94 +228,64 @@ impl Core {
         Access { who, since: Cell::new(self.node.applier.auth.losses.count()) }
     }
 
-    /// Continues the check of all streams. Returns true if another event-loop iteration must follow at once.
+    /// Continues the passes. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
-        self.node.set_has_streams(!self.watch.revocations.streams.is_empty());
-        let losses = &self.node.applier.auth.losses;
+        let (losses, revocations) =
+            (&mut self.node.applier.auth.losses, &mut self.watch.revocations);
         if !losses.has_unchecked() {
+            revocations.step_ms = None;
             return false;
         }
-        let (losses, step_ms) = (losses.count(), self.now_ms);
-        let new = |is_quick| Pass {
-            is_quick,
-            steps: 0,
-            user_steps: BTreeMap::new(),
-            losses,
-            step_ms,
-            last: None,
-            rest: None,
-        };
-        let revocations = &mut self.watch.revocations;
-        let mut pass = revocations.pass.take().unwrap_or_else(|| new(false));
-        if pass.is_delayed()
-            && revocations.quick_pass.is_none()
-            && revocations.quickly_checked < losses
+        for user in losses.take_due() {
+            let due = revocations.clock + losses.merge_steps(&user);
+            revocations.passes.insert((due, user), Pass::default());
+        }
+        let last_ms = revocations.step_ms.replace(self.now_ms).unwrap_or(self.now_ms);
+        let factor = self.now_ms.saturating_sub(last_ms) / CHECKS_INTERVAL_MS;
+        let mut left = CHECKS_PER_TURN * factor.clamp(1, CHECKS_FACTOR_MAX) as usize;
+        while left > 0
+            && let Some(((due, user), mut pass)) = self.watch.revocations.passes.pop_first()
         {
-            (revocations.quick_pass, revocations.quickly_checked) = (Some(new(true)), losses);
+            let checked = *pass.losses.get_or_insert(self.node.applier.auth.losses.count());
+            let mut checks = 1;
+            let has_more = self.step_pass(connections, &user, &mut pass, &mut checks);
+            left = left.saturating_sub(checks);
+            let (revocations, steps) = (&mut self.watch.revocations, checks * CHECK_STEPS);
+            revocations.clock += steps.div_ceil(revocations.passes.len() + 1);
+            if has_more {
+                revocations.passes.insert((due + steps, user), pass);
+            } else {
+                self.node.applier.auth.losses.forget(user, checked);
+            }
         }
-        if let Some(mut quick) = revocations.quick_pass.take() {
-            self.watch.revocations.quick_pass =
-                self.step_pass(connections, &mut quick).then_some(quick);
-        }
-        if self.step_pass(connections, &mut pass) {
-            self.watch.revocations.pass = Some(pass);
-        } else {
-            self.node.applier.auth.losses.forget(pass.losses);
-            self.watch.revocations.quick_pass.take_if(|it| it.losses <= pass.losses);
-        }
-        // Entries and calls may have waited for the end of the pass.
+        // Entries and calls may have waited for the end of a pass.
         true
     }
 
-    /// Checks the next streams. Returns whether there may be more.
-    fn step_pass(&mut self, connections: &mut Connections, pass: &mut Pass) -> bool {
-        let passed_ms =
-            self.now_ms.saturating_sub(std::mem::replace(&mut pass.step_ms, self.now_ms));
-        let factor = (passed_ms / CHECKS_INTERVAL_MS).clamp(1, CHECKS_FACTOR_MAX);
-        let mut checks = CHECKS_PER_TURN * factor as usize;
-        while checks > 0 {
+    /// Checks the next streams of `user`, and counts its `checks`. Returns whether there may be more.
+    fn step_pass(
+        &mut self,
+        connections: &mut Connections,
+        user: &str,
+        pass: &mut Pass,
+        checks: &mut usize,
+    ) -> bool {
+        while *checks < CHECKS_PER_STEP {
             let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
-            let Some(&key) = self.watch.revocations.streams.range(after).next() else {
+            let streams = self.watch.revocations.streams.get(user);
+            let Some(&key) = streams.and_then(|it| it.range(after).next()) else {
                 return false;
             };
-            let auth = &self.node.applier.auth;
-            let call = connections.stream(key).and_then(|(it, stream)| it.calls.get(&stream));
-            let user = call.and_then(user_of).filter(|_| pass.is_quick).map(|who| who.user.clone());
-            let is_skipped = user.as_ref().is_some_and(|user| {
-                auth.losses.is_slow(user)
-                    || pass.user_steps.get(user).is_some_and(|it| *it > QUICK_STEPS_MAX)
-            });
             let from = pass.rest.filter(|it| it.0 == key).map_or(i64::MIN, |it| it.1);
-            let before = auth.check_steps();
-            let rest = match is_skipped {
-                true => None,
-                false => {
-                    // A quick pass must notice soon that a user is slow.
-                    let most = if pass.is_quick {
-                        checks.min(QUICK_STEPS_MAX / CHECK_STEPS)
-                    } else {
-                        checks
-                    };
-                    let mut left = most;
-                    let rest = self.check_stream(connections, (key, from), &mut left);
-                    checks -= most - left;
-                    rest
-                }
-            };
-            let steps = self.node.applier.auth.check_steps() - before;
-            pass.steps += steps;
-            if let Some(user) = user.filter(|_| steps > 0) {
-                *pass.user_steps.entry(user).or_default() += steps;
-            }
-            match rest {
+            match self.check_stream(connections, (key, from), checks) {
                 Some(id) => pass.rest = Some((key, id)),
-                None => (pass.last, checks) = (Some(key), checks.saturating_sub(1)),
+                None => (pass.last, *checks) = (Some(key), *checks + 1),
             }
         }
         true
     }
 
-    /// Checks a stream from the watch ID `from` on. Returns the next ID if that needs more than `checks`.
+    /// Checks a stream from the watch ID `from` on. Returns the next ID if `checks` reaches the limit of a step before its end.
     fn check_stream(
         &mut self,
         connections: &mut Connections,
@@ -295,16 +296,12 @@ impl Core {
         let Some(Call::Watch(call)) = connection.calls.get(&stream) else {
             let steps = self.node.applier.auth.check_steps();
             self.check_observer(connections, key);
-            let more = (self.node.applier.auth.check_steps() - steps) / CHECK_STEPS;
-            *checks = checks.saturating_sub(more);
+            *checks += (self.node.applier.auth.check_steps() - steps) / CHECK_STEPS;
             return None;
         };
         let auth = &self.node.applier.auth;
-        if !auth.losses.concerns(call.who.as_ref().map_or("", |who| &who.user)) {
-            return None;
-        }
         let (mut watchers, mut denied) = (call.watchers.range(from..), Vec::new());
-        while *checks > 0
+        while *checks < CHECKS_PER_STEP
             && let Some((&watch_id, watching)) = watchers.next()
         {
             let steps = auth.check_steps();
@@ -313,9 +310,9 @@ impl Core {
             {
                 denied.push(Denial { stream: key, watch_id, next });
             }
-            let more =
-                watching.bytes as usize / CHECK_BYTES + (auth.check_steps() - steps) / CHECK_STEPS;
-            *checks = checks.saturating_sub(1 + more);
+            *checks += 1
+                + watching.bytes as usize / CHECK_BYTES
+                + (auth.check_steps() - steps) / CHECK_STEPS;
         }
         let rest = watchers.next().map(|(id, _)| *id);
         denied.into_iter().for_each(|denial| self.end_denied(connections, denial));
@@ -334,7 +331,7 @@ impl Core {
         };
         let losses = &self.node.applier.auth.losses;
         let is_enabled_since =
-            watching.guard.as_ref().is_some_and(|it| losses.has_enabled(it.0.get()));
+            watching.guard.as_ref().is_some_and(|it| losses.has_enabled(call.user(), it.0.get()));
         let has_certificate = call.who.as_ref().is_some_and(|who| who.revision == BY_CERTIFICATE);
         // A client with a certificate may have a password too, for which it could not get a token yet.
         let lacks_token = call.who.is_none() || (has_certificate && is_enabled_since);

@@ -149,6 +149,18 @@ fn calls_that_take_rights_wait_before_the_log_while_the_check_is_behind() {
     assert_eq!(later.map(|it| world.root.status(it).0), [Some("0"); 2]);
 }
 
+/// Deletes `role`, and runs event-loop iterations until the only watcher of `stream` is denied.
+fn delete_role_until_denial(world: &mut World, role: &str, stream: u32) {
+    world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: role.into() });
+    let is_denied = |_: &usize| {
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+        world.user.take(&mut world.fixture);
+        world.watched(stream)[1] == [0]
+    };
+    (0..200).find(is_denied).expect("a denial");
+}
+
 #[test]
 fn watcher_with_a_quick_check_ends_before_the_slow_checks_of_others() {
     let (mut world, tokens) = with_many_roles();
@@ -170,13 +182,92 @@ fn watcher_with_a_quick_check_ends_before_the_slow_checks_of_others() {
     );
     world.token = world.fixture.log_in("w", "w");
     let stream = world.watch(&["k5/1"]);
-    world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "lost".into() });
-    let is_denied = |_: &usize| {
+    delete_role_until_denial(&mut world, "lost", stream);
+    assert!(world.fixture.server.node().applier.auth.losses.has_unchecked());
+}
+
+#[test]
+fn losses_of_users_without_streams_are_not_kept() {
+    let (mut world, stream, deletions) = with_redundant_roles(5);
+    // Only `u` has a stream.
+    for role in deletions.iter().map(|it| it.role.clone()) {
+        world.ok("Auth/UserRevokeRole", &pb::AuthUserRevokeRoleRequest { name: "u".into(), role });
+        (0..4).for_each(|_| world.settle());
+    }
+    let (first, losses) =
+        (auth_revision(&world), world.fixture.server.node().applier.auth.losses.count());
+    deletions.iter().for_each(|it| _ = world.send("Auth/RoleDelete", it));
+    for _ in 0..20 {
+        world.fixture.turn();
+        assert_eq!(world.fixture.server.node().applier.auth.losses.count(), losses);
+        world.fixture.finish_log_write();
+    }
+    assert_eq!(auth_revision(&world), first + 5);
+    assert!(world.watched(stream)[1].is_empty());
+}
+
+#[test]
+fn user_with_few_watchers_does_not_wait_for_one_with_many() {
+    let mut world = World::new();
+    world.ok(
+        "Auth/UserGrantRole",
+        &pb::AuthUserGrantRoleRequest { user: "v".into(), role: "u".into() },
+    );
+    world.token = world.fixture.log_in("u", "u");
+    world.watch(&["a"; 20_000]);
+    world.token = world.fixture.log_in("v", "v");
+    let stream = world.watch(&["a"]);
+    // Both users lose the key, and the stream of `u` is older.
+    delete_role_until_denial(&mut world, "u", stream);
+    assert!(world.fixture.server.core.watch.hub.len() > 15_000);
+}
+
+#[test]
+fn stream_that_replaces_the_last_one_of_its_user_during_a_pass_sees_only_later_losses() {
+    let mut world = World::new();
+    let old = world.watch(&["b"; 20_000]);
+    world.revoke_a();
+    while !world.fixture.server.node().applier.auth.losses.has_unchecked() {
         world.fixture.turn();
         world.fixture.finish_log_write();
-        world.user.take(&mut world.fixture);
-        world.watched(stream)[1] == [0]
-    };
-    (0..200).find(is_denied).expect("a denial");
-    assert!(world.fixture.server.node().applier.auth.losses.has_unchecked());
+    }
+    world.user.send(&mut world.fixture, &frame(3, 0, old, &8u32.to_be_bytes()));
+    assert_eq!(world.fixture.server.core.watch.revocations.stream_count(), 0);
+    world.ok("Auth/RoleGrantPermission", &grant(Type::Read, "a", "b"));
+    let new = world.watch(&["a", "b"]);
+    assert!(world.watched(new)[1].is_empty());
+    world.revoke_a();
+    put_behind(&mut world, &["a", "b"]);
+    assert_eq!(world.watched(new), [[1], [0]]);
+}
+
+#[test]
+fn user_without_large_roles_is_checked_before_many_users_with_them() {
+    let (mut world, _) = with_many_roles();
+    for n in 0..200 {
+        world.ok("Auth/RoleGrantPermission", &grant(Type::Read, &format!("z{n}/"), ""));
+    }
+    // The last name is that of the user without the large role `u`.
+    let names = Vec::from_iter((100..128).map(|n| format!("n{n}")));
+    for (name, roles) in
+        names.iter().map(|it| (&**it, &["lost", "u"][..])).chain([("w", &["lost"][..])])
+    {
+        let (user, password) = (name.to_owned(), name.to_owned());
+        world.ok(
+            "Auth/UserAdd",
+            &pb::AuthUserAddRequest { name: user.clone(), password, ..Default::default() },
+        );
+        for role in roles {
+            let request = pb::AuthUserGrantRoleRequest { user: user.clone(), role: (*role).into() };
+            world.ok("Auth/UserGrantRole", &request);
+        }
+    }
+    for name in &names {
+        world.token = world.fixture.log_in(name, name);
+        world.watch(&["k5/1"; 200]);
+    }
+    world.token = world.fixture.log_in("w", "w");
+    let stream = world.watch(&["k5/1"]);
+    delete_role_until_denial(&mut world, "lost", stream);
+    assert!(world.fixture.server.core.watch.hub.len() > 3_000);
 }
