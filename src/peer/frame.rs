@@ -33,7 +33,7 @@ pub fn put(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     write(out);
     let length = out.len() - start - HEADER_BYTES;
     assert!(length <= FRAME_BYTES_MAX, "a frame of {length} bytes");
-    let body = crc32c::crc32c(&out[start + HEADER_BYTES..]);
+    let body = crc_fast::crc32_iscsi(&out[start + HEADER_BYTES..]);
     let mut head = [0; HEADER_BYTES];
     head[..4].copy_from_slice(&(length as u32).to_le_bytes());
     head[4] = kind;
@@ -134,7 +134,7 @@ impl Frames {
         let Some(head) = self.peek_header()? else { return Ok(None) };
         let Some(mut body) = self.take(HEADER_BYTES + head.length) else { return Ok(None) };
         let body = body.split_off(HEADER_BYTES);
-        if crc32c::crc32c(&body) != head.body_sum {
+        if crc_fast::crc32_iscsi(&body) != head.body_sum {
             return Err(PeerError::Frame("the checksum of its body"));
         }
         Ok(Some(Frame { kind: head.kind, body }))

@@ -13,6 +13,8 @@
 //! ```
 //! All integers are little-endian.
 
+use crc_fast::{CrcAlgorithm, Digest};
+
 use super::limits::PAGE_SIZE;
 
 /// A page number: the file offset divided by [`PAGE_SIZE`]. Pages 0 and 1 are the meta pages, so 0 also means "none".
@@ -131,7 +133,10 @@ const _: () = assert!(AT_BY_KIND == 20);
 /// Computes the checksum of one page, or of all overflow pages of one value, over the bytes after the checksum field.
 /// `seed` derives from the store ID, so a page that another store left on the same disk blocks fails the check.
 pub fn checksum(seed: u32, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(seed, &bytes[AT_PAGE..])
+    // This is `crc32c::crc32c_append`, but several times as fast from some kilobytes on.
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, (!seed).into());
+    digest.update(&bytes[AT_PAGE..]);
+    digest.finalize() as u32
 }
 
 pub fn seal(seed: u32, bytes: &mut [u8]) {
@@ -204,4 +209,20 @@ pub fn write_u32(bytes: &mut [u8], at: usize, value: u32) {
 #[inline]
 pub fn write_u64(bytes: &mut [u8], at: usize, value: u64) {
     bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksum_is_the_seeded_crc32c_of_earlier_releases() {
+        let bytes = Vec::from_iter((0..5 * PAGE_SIZE).map(|it| (it * 7 + it / 251) as u8));
+        for seed in [0, 1, 0x8765_4321, u32::MAX] {
+            for pages in 1..=5 {
+                let run = &bytes[..pages * PAGE_SIZE];
+                assert_eq!(checksum(seed, run), crc32c::crc32c_append(seed, &run[AT_PAGE..]));
+            }
+        }
+    }
 }
