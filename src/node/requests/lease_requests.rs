@@ -60,6 +60,18 @@ struct LeaseRequest {
     lease: LeaseId,
 }
 
+/// The renewals that wait for one entry, by their sender and ID. So a retry adds no second copy.
+#[derive(Default)]
+struct Waiting(BTreeMap<(NodeId, u64), LeaseRequest>);
+
+impl Waiting {
+    fn add(&mut self, request: LeaseRequest) {
+        if self.0.len() < LEASE_REQUESTS_MAX {
+            self.0.insert((request.from, request.number), request);
+        }
+    }
+}
+
 /// A lease request from this member that has no response yet.
 struct Pending {
     request: LeaseRequest,
@@ -87,10 +99,10 @@ pub(in crate::node) struct LeaseRequests {
     confirming: VecDeque<(u64, Vec<LeaseRequest>)>,
     /// On the leader: keep-alive requests for leases that have already expired. They get their response when the lease
     /// has been revoked.
-    expiring: BTreeMap<LeaseId, Vec<LeaseRequest>>,
+    expiring: BTreeMap<LeaseId, Waiting>,
     /// On the leader: keep-alive requests that wait for a log entry to clear their lease's checkpoint (a remaining TTL
     /// that was saved in the log). Each value is (proposal ID of that entry, waiting requests).
-    renewing: BTreeMap<LeaseId, (u64, Vec<LeaseRequest>)>,
+    renewing: BTreeMap<LeaseId, (u64, Waiting)>,
     /// The leases whose checkpoint (a remaining TTL that was saved in the log) this leader has already cleared on the
     /// etcd members, as (term, lease IDs). Further keep-alives for these leases in that term need no log entry.
     ended_for_etcd: (Term, BTreeSet<LeaseId>),
@@ -422,14 +434,7 @@ impl Node {
                 // The revocation may already be in the log, so the lease cannot be renewed. And a client must not hear
                 // that it is gone while its keys still exist.
                 self.requests.expiries.expedite(lease);
-                let waiting = self.requests.leases.expiring.entry(lease).or_default();
-                // A retry of a request that is already waiting must not add a second copy.
-                if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
-                    && waiting.len() < LEASE_REQUESTS_MAX
-                {
-                    waiting.push(request);
-                }
-                return;
+                return self.requests.leases.expiring.entry(lease).or_default().add(request);
             }
             RequestKind::Renew if has_checkpoint => {
                 return self.clear_lease_checkpoint(request);
@@ -468,13 +473,10 @@ impl Node {
             // If the proposal fails, the requesting member retries.
             let proposal = self.propose_as_leader(None, Kind::LeaseCheckpoint, &encoded);
             let Some(proposal) = proposal else { return };
-            self.requests.leases.renewing.insert(lease, (proposal, Vec::new()));
+            self.requests.leases.renewing.insert(lease, (proposal, Waiting::default()));
         }
-        let Some((_, waiting)) = self.requests.leases.renewing.get_mut(&lease) else { return };
-        if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
-            && waiting.len() < LEASE_REQUESTS_MAX
-        {
-            waiting.push(request);
+        if let Some((_, waiting)) = self.requests.leases.renewing.get_mut(&lease) {
+            waiting.add(request);
         }
     }
 
@@ -500,7 +502,7 @@ impl Node {
                 leases.extend(ended.keys());
             }
             self.requests.leases.renewing = waiting;
-            let requests = ended.into_values().flat_map(|(_, requests)| requests);
+            let requests = ended.into_values().flat_map(|(_, waiting)| waiting.0.into_values());
             // Run all checks again: the lease may have expired meanwhile.
             requests.for_each(|request| self.serve_lease_request(request));
         }
@@ -552,7 +554,8 @@ impl Node {
             for notice in &output.notices {
                 let Notice::LeaseRevoked(lease) = notice else { continue };
                 self.requests.leases.ended_for_etcd.1.remove(lease);
-                for request in self.requests.leases.expiring.remove(lease).unwrap_or_default() {
+                let waiting = self.requests.leases.expiring.remove(lease).unwrap_or_default();
+                for request in waiting.0.into_values() {
                     self.send_lease_response(request, LeaseResponse::Renewed { ttl_s: 0 });
                 }
             }
