@@ -22,6 +22,8 @@ pub const APPLY_BYTES_MAX: usize = 256 << 10;
 /// A batch ends with the entry that reaches this cost (`store::cost`), an estimated three milliseconds, or a lower one that
 /// the server sets. A small entry can read or write much.
 pub const APPLY_COST_MAX: u64 = 3_000_000;
+/// A committed entry is late if it has waited this long to be applied. Chosen well above the time that a member's own writes wait.
+pub const APPLY_LATE_MS: u64 = 30;
 /// The work on one entry in a turn. A weight of 256 stands for 64 deleted keys or 256 puts.
 pub(super) const APPLY_SLICES: Slices = Slices {
     decoded_parts: DECODED_PARTS_MAX,

@@ -531,7 +531,7 @@ impl Node {
                 }
             }
             self.load_for_replay(&ready.committed);
-            self.requests.backlog.add(&ready.committed);
+            self.requests.backlog.add(&ready.committed, self.now_ms);
             self.requests.committed.extend(ready.committed);
             self.requests.lost_reads.extend(ready.lost_reads);
             self.requests.reads.extend(ready.read_states.iter().map(|read| (read.ctx, read.index)));

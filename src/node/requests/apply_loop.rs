@@ -2,7 +2,8 @@
 
 use crate::apply::{Slices, envelope};
 use crate::node::limits::{
-    APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE,
+    APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_LATE_MS,
+    APPLY_SHARE,
 };
 use crate::node::{Lap, Node, Output, Stopwatch};
 use crate::raft::{Entry, EntryKind, LogIndex};
@@ -114,6 +115,12 @@ impl Node {
     /// Whether the next committed entry has had some of its slices.
     pub(crate) fn is_in_long_entry(&self) -> bool {
         self.requests.entry_cost > 0
+    }
+
+    /// Whether committed entries are late, and need only the processor.
+    pub(crate) fn applies_late(&self) -> bool {
+        self.requests.backlog.since_ms().is_some_and(|it| it + APPLY_LATE_MS <= self.now_ms)
+            && self.can_apply()
     }
 
     /// Whether the next committed entry can be applied without waiting for the disk.

@@ -253,7 +253,7 @@ impl Core {
     #[inline]
     pub(crate) fn has_room(&self, class: Class) -> bool {
         if !class.is_write() {
-            return self.scheduler.spent < self.scheduler.budget.reads;
+            return self.scheduler.spent < self.scheduler.budget.reads();
         }
         let budget = self.scheduler.budget;
         self.scheduler.window.has_room(
@@ -465,8 +465,8 @@ impl Core {
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
         let busy = connections.waiting.holders() + self.scheduler.streams.flows();
-        self.scheduler.budget = TurnBudget::for_connections(busy);
-        self.node.set_batch_cost(self.scheduler.budget.apply());
+        self.scheduler.budget = TurnBudget::new(busy, self.node.applies_late());
+        self.node.set_batch_cost(self.scheduler.budget.batch());
     }
 
     /// Returns the flows whose obstacle is gone to their queues.

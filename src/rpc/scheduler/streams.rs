@@ -195,7 +195,7 @@ impl Core {
         };
         !scheduler.streams.contains(key)
             && match scheduler.has_reads() {
-                true => scheduler.spent < scheduler.budget.reads / 2 && is_modest_renewal(),
+                true => scheduler.spent < scheduler.budget.reads() / 2 && is_modest_renewal(),
                 false => self.has_room(Class::Read),
             }
     }

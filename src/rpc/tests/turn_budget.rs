@@ -1,7 +1,11 @@
 //! The work of a turn under a flood, by the number of busy connections.
 
-use super::flood::{Flood, PUT, RANGE, put};
-use crate::proto::etcdserverpb::RangeRequest;
+use prost::Message;
+
+use super::flood::{Flood, PUT, RANGE, op, put};
+use crate::apply::envelope::Kind;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 use crate::rpc::limits::{QUANTUM_COST, TURN_COST};
 
 /// The highest cost of some turns, after the first ones have counted the connections.
@@ -18,18 +22,45 @@ fn highest_cost(flood: &mut Flood) -> u64 {
     highest
 }
 
+fn begin_list_flood(flood: &mut Flood) {
+    flood.fill(2_000, 1);
+    let list = RangeRequest {
+        key: "key/".into(),
+        range_end: "key0".into(),
+        min_mod_revision: i64::MAX,
+        serializable: true,
+        ..Default::default()
+    };
+    (0..2_000).for_each(|call| flood.call(call % flood.peers.len(), RANGE, &list));
+}
+
+#[test]
+fn entries_that_are_late_get_the_time_of_a_list_flood() {
+    let mut flood = Flood::new(20);
+    begin_list_flood(&mut flood);
+    // These stand for the writes of other members, which do not wait in this scheduler.
+    for n in 0..8_000 {
+        let nth = |at| op(Request::RequestPut(put(&format!("other/{n}/{at}"), Vec::new())));
+        let txn = TxnRequest { success: (0..20).map(nth).collect(), ..Default::default() };
+        flood.fixture.server.node_mut().propose(Kind::Txn, &txn.encode_to_vec()).unwrap();
+    }
+    let [early, late] = [0, 100].map(|pause_ms| {
+        let waiting = |it: &Flood| [it.fixture.server.node().pending_proposals(), it.open.len()];
+        flood.fixture.now_ms += pause_ms;
+        (0..3).for_each(|_| flood.turn());
+        let before = waiting(&flood);
+        (0..5).for_each(|_| flood.turn());
+        [0, 1].map(|at| before[at] - waiting(&flood)[at])
+    });
+    assert!(2 * late[0] > 3 * early[0], "entries: {early:?}, then {late:?}");
+    assert!((1..early[1]).contains(&late[1]), "lists: {early:?}, then {late:?}");
+}
+
 #[test]
 fn turns_of_a_list_flood_are_short_unless_it_has_many_connections() {
     let [few, many] = [20, 400].map(|connections| {
         let mut flood = Flood::new(connections);
-        flood.fill(2_000, 1);
-        let list = RangeRequest {
-            key: "key/".into(),
-            range_end: "key0".into(),
-            min_mod_revision: i64::MAX,
-            ..Default::default()
-        };
-        (0..2_000).for_each(|call| flood.call(call % connections, RANGE, &list));
+        begin_list_flood(&mut flood);
         highest_cost(&mut flood)
     });
     assert!(few <= TURN_COST / 3 + 2 * QUANTUM_COST, "{few}");
