@@ -186,6 +186,13 @@ impl Lessor {
         expired
     }
 
+    /// Reports an expired lease before its turn in [`Lessor::expired`]. Returns false if that would not report it now.
+    pub(crate) fn take_expired(&mut self, id: LeaseId, now_ms: u64) -> bool {
+        let lease = self.by_id.get(&id).and_then(|token| self.leases.get_mut(*token));
+        let due = lease.filter(|it| it.expiry_ms.max(it.retry_ms) <= now_ms);
+        due.map(|it| it.retry_ms = now_ms + EXPIRED_RETRY_MS).is_some()
+    }
+
     /// Resets all leases, including expired ones, to their full TTL plus `extra_ms`. A new leader calls this first.
     pub fn extend_all(&mut self, now_ms: u64, extra_ms: u64) {
         for token in 0..self.leases.capacity() {

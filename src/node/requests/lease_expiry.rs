@@ -30,28 +30,20 @@ const THROTTLED_COST_PER_MS: u64 = 50_000;
 pub(super) struct Expiries {
     /// For cheap leases, and for the others.
     queues: [Queue; 2],
-    /// The queue of each lease that waits, and whether it was moved to the front.
+    /// The queue of each lease that waits, and whether it is urgent.
     queued: BTreeMap<LeaseId, (usize, bool)>,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// Expired leases that wait for room in the window. One that was moved to the front has its old place too.
+    /// Expired leases that wait for room in the window.
     due: VecDeque<LeaseId>,
+    /// Those for which a renewal waits. They go first, and may be in `due` too.
+    urgent: VecDeque<LeaseId>,
     /// For each turn that has proposed revocations: its term, its last entry and their cost.
     proposed: Vec<(Term, LogIndex, u64)>,
     /// The earliest time of the next revocation.
     next_ms: u64,
-}
-
-impl Expiries {
-    /// Lets a lease go first, because a renewal waits for its revocation, and with that the later ones of the same stream.
-    pub fn expedite(&mut self, lease: LeaseId) {
-        if let Some((queue, is_moved @ false)) = self.queued.get_mut(&lease) {
-            *is_moved = true;
-            self.queues[*queue].due.push_front(lease);
-        }
-    }
 }
 
 /// Estimates the cost of a revocation, until that exceeds `most`. Damage is reported when the entry is applied.
@@ -92,8 +84,7 @@ impl Node {
         if self.takes_expired_leases() {
             for lease in self.applier.lessor.expired(now_ms, LEASE_REVOKES_PER_TURN) {
                 if !self.requests.expiries.queued.contains_key(&lease) {
-                    let queue =
-                        usize::from(self.revocation_cost(lease, CHEAP_COST_MAX) > CHEAP_COST_MAX);
+                    let queue = self.queue_of(lease);
                     self.requests.expiries.queued.insert(lease, (queue, false));
                     self.requests.expiries.queues[queue].due.push_back(lease);
                 }
@@ -104,6 +95,22 @@ impl Node {
                 self.propose_revocations(queue, now_ms);
             }
         }
+    }
+
+    /// Lets an expired lease go first, because a renewal waits for its revocation, and with that the later ones of the same stream.
+    pub(super) fn expedite_expiry(&mut self, lease: LeaseId) {
+        let queue = match self.requests.expiries.queued.get(&lease) {
+            Some(&(queue, false)) => queue,
+            None if self.applier.lessor.take_expired(lease, self.now_ms) => self.queue_of(lease),
+            // It is urgent already, or its revocation has been proposed.
+            _ => return,
+        };
+        self.requests.expiries.queued.insert(lease, (queue, true));
+        self.requests.expiries.queues[queue].urgent.push_back(lease);
+    }
+
+    fn queue_of(&mut self, lease: LeaseId) -> usize {
+        usize::from(self.revocation_cost(lease, CHEAP_COST_MAX) > CHEAP_COST_MAX)
     }
 
     /// Further leases would only wait behind the cheap ones.
@@ -128,9 +135,9 @@ impl Node {
         let (open, mut cost) = (self.unapplied_cost(queue), 0);
         for _ in 0..LEASE_REVOKES_PER_TURN {
             let Expiries { queues, queued } = &mut self.requests.expiries;
-            let Some(lease) = queues[queue].due.pop_front_if(|_| open + cost < WINDOW_COST) else {
-                break;
-            };
+            let Queue { urgent, due, .. } = &mut queues[queue];
+            let first = if urgent.is_empty() { due } else { urgent };
+            let Some(lease) = first.pop_front_if(|_| open + cost < WINDOW_COST) else { break };
             // While it has waited, the lease may have been replaced, or extended after an election.
             if queued.remove(&lease).is_none()
                 || !self.applier.lessor.is_expired(lease, now_ms)
@@ -164,8 +171,9 @@ impl Node {
 
     /// `None` if the queue is empty, or waits for entries to be applied.
     fn next_revocation_ms(&self, queue: usize) -> Option<u64> {
-        let Queue { due, next_ms, .. } = &self.requests.expiries.queues[queue];
-        (!due.is_empty() && self.unapplied_cost(queue) < WINDOW_COST).then_some(*next_ms)
+        let Queue { due, urgent, next_ms, .. } = &self.requests.expiries.queues[queue];
+        (due.len() + urgent.len() > 0 && self.unapplied_cost(queue) < WINDOW_COST)
+            .then_some(*next_ms)
     }
 
     /// When [`Node::expire_leases`] has work. Other members than the leader would busy-loop on an expired lease.

@@ -433,7 +433,7 @@ impl Node {
             RequestKind::Renew if lessor.is_expired(lease, now_ms) => {
                 // The revocation may already be in the log, so the lease cannot be renewed. And a client must not hear
                 // that it is gone while its keys still exist.
-                self.requests.expiries.expedite(lease);
+                self.expedite_expiry(lease);
                 return self.requests.leases.expiring.entry(lease).or_default().add(request);
             }
             RequestKind::Renew if has_checkpoint => {
