@@ -194,7 +194,7 @@ struct Core {
 impl Server {
     pub fn new(node: Node, options: Options, metrics: Metrics, now_ms: u64) -> Server {
         let revision = node.applier.mvcc.current_revision();
-        let budget = node.memory_budget();
+        let (budget, connections) = (node.memory_budget(), Connections::default());
         let mut server = Server {
             core: Core {
                 warning_request_ns: options.warning_request_ms.saturating_mul(1_000_000),
@@ -212,7 +212,7 @@ impl Server {
                 lease: lease::Service::default(),
                 auth: auth::Service::default(),
                 maintenance: maintenance::Service::default(),
-                locks: lock_election::Service::default(),
+                locks: lock_election::Service::new(connections.lasting.share()),
                 inspect: inspect::Service::default(),
                 statistics: None,
                 scheduler: Scheduler::default(),
@@ -237,7 +237,7 @@ impl Server {
                 needs_turn: false,
                 next_memory_warning_ms: 0,
             },
-            connections: Connections::default(),
+            connections,
         };
         server.set_memory_budget(budget);
         server
@@ -469,6 +469,8 @@ impl Server {
             && core.reads.is_empty()
             && core.scheduler.is_idle()
             && core.scheduler.streams.large_ranges() == 0
+            && core.release.is_empty()
+            && core.locks.cleanups.is_empty()
             && core.lease.lists.is_empty()
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
@@ -497,6 +499,7 @@ impl Server {
         let mut deadline = core.node.next_deadline(now_ms).min(self.connections.next_timeout());
         deadline = deadline.min(core.large_requests.next_deadline_ms().max(now_ms));
         deadline = deadline.min(core.scheduler_deadline_ms(now_ms));
+        deadline = deadline.min(core.locks.cleanups.next_deadline_ms(now_ms));
         // Wake up for the deadline scan only while some call can time out.
         let waits = !core.proposals.is_empty()
             || !core.scheduler.orphans.is_empty()

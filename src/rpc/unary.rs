@@ -385,6 +385,7 @@ impl Core {
     ) {
         let Some(Proposal { caller, then, since_ms }) = self.proposals.remove(&outcome.id) else {
             self.finish_orphan(connections, outcome.id, Some(cost));
+            self.cleanup_applied(outcome.id, outcome.result.as_ref().err());
             // No call waits for this entry. If a lock call timed out, its key still needs cleanup.
             if let Ok(reply) = outcome.result {
                 self.applied_late(outcome.id, reply);

@@ -1,11 +1,10 @@
 //! Clients that leave many calls, watchers or leases behind.
 
-use super::fixture::{Fixture, frame};
+use super::fixture::Fixture;
 use super::flood::{Flood, GRANT, PUT, RANGE, TXN, get, op, put};
 use super::floods::with_stalled_checkpoint;
 use super::greedy_streams::{WATCH, create};
 use crate::lease::LeaseId;
-use crate::mvcc::Interval;
 use crate::node::Node;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -13,7 +12,6 @@ use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest,
     WatchCreateRequest, WatchRequest,
 };
-use crate::proto::v3lockpb::LockRequest;
 
 #[test]
 fn reads_go_on_while_the_range_watchers_of_a_closed_connection_are_cancelled() {
@@ -49,37 +47,6 @@ fn calls_of_a_closed_connection_do_not_wait_for_the_watchers_of_another() {
     flood.turn();
     assert_eq!(streams(&flood.fixture), 0);
     assert!(flood.watchers() > 30_000, "{}", flood.watchers());
-}
-
-#[test]
-fn keys_of_lock_calls_that_end_together_are_all_deleted() {
-    let mut flood = Flood::new(3);
-    let count = crate::rpc::PENDING_PROPOSALS_MAX as i64 + 500;
-    for lease in 1..=count {
-        flood.call(lease as usize % 3, GRANT, &LeaseGrantRequest { id: lease, ttl: 1_000_000 });
-        if lease % 500 == 0 {
-            flood.finish();
-        }
-    }
-    flood.finish();
-    let keys = |it: &Flood| {
-        let applier = &it.fixture.server.node().applier;
-        applier.mvcc.reader(applier.store.view()).count(Interval::new(b"l/", b"l0"), 0).unwrap()
-            as i64
-    };
-    let mut calls = Vec::new();
-    for lease in 1..=count {
-        let (at, lock) = (lease as usize % 3, LockRequest { name: "l".into(), lease });
-        calls.push((at, flood.peers[at].call(&mut flood.fixture, "/v3lockpb.Lock/Lock", &lock)));
-        if lease % 200 == 0 || lease == count {
-            flood.expect_turns_until(|it| keys(it) == lease);
-        }
-    }
-    for (at, stream) in calls {
-        flood.peers[at].send(&mut flood.fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
-    }
-    // The holder keeps its key.
-    flood.expect_turns_until(|it| keys(it) == 1);
 }
 
 /// Opens 2,000 streams with one watcher each on every connection.
@@ -176,6 +143,25 @@ fn lease_with_few_keys_or_a_waiting_renewal_is_revoked_before_many_large_ones() 
     let is_gone = |it: &Flood, id| !it.fixture.server.node().applier.lessor.contains(LeaseId(id));
     flood.expect_turns_until(|it| is_gone(it, small) && is_gone(it, LEASES as i64));
     assert!(leases(&flood) > LEASES / 4, "{}", leases(&flood));
+}
+
+#[test]
+fn lease_with_a_waiting_renewal_is_revoked_before_many_other_small_ones() {
+    let mut flood = Flood::new(1);
+    for id in 1..=30_000 {
+        flood.call(0, GRANT, &LeaseGrantRequest { id, ttl: 1_000 });
+        if id % 1_000 == 0 {
+            flood.finish();
+        }
+    }
+    flood.time(0, GRANT, &LeaseGrantRequest { id: -1, ttl: 1_005 });
+    flood.fixture.now_ms += 1_010_000;
+    let stream = flood.stream(0, "/etcdserverpb.Lease/LeaseKeepAlive");
+    flood.repeat(stream, &LeaseKeepAliveRequest { id: -1 }, 3);
+    flood.expect_turns_until(|it| !it.fixture.server.node().applier.lessor.contains(LeaseId(-1)));
+    assert!(leases(&flood) > 20_000, "{}", leases(&flood));
+    flood.expect_turns_until(|it| leases(it) == 0);
+    assert_eq!(flood.fixture.server.node().expired_leases(), 30_001);
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod greedy_streams;
 mod lagging_renewals;
 mod large;
 mod leaders;
+mod lock_cleanups;
 mod lock_election;
 mod long_txns;
 mod long_writes;

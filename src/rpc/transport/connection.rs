@@ -677,7 +677,7 @@ pub struct Connections {
     pub waiting: Total,
     pub large_messages: Total,
     pub output: Total,
-    lasting: Total,
+    pub lasting: Total,
     pub states: Total,
     pub headers: Total,
     /// Connections that are gone from this table, and whose sockets the driver must still close.

@@ -37,6 +37,10 @@ struct Closed {
 }
 
 impl Release {
+    pub fn is_empty(&self) -> bool {
+        self.closed.is_empty()
+    }
+
     pub fn charge(&mut self, cost: u64) {
         self.spent += cost;
     }

@@ -40,9 +40,11 @@ use crate::rpc::encode::{Header, Message, decode, decode_nested};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
+use crate::rpc::transport::backpressure::share::Share;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, apply_error};
 use crate::rpc::{Core, limits};
+use cleanups::Cleanups;
 use ownership::{Latest, OwnWrite};
 use search::{Search, Wanted};
 
@@ -157,7 +159,6 @@ impl Method {
 }
 
 /// The state of the Lock and Election services.
-#[derive(Default)]
 pub(crate) struct Service {
     /// Number of lock and election calls in progress.
     pub count: usize,
@@ -169,7 +170,15 @@ pub(crate) struct Service {
     /// IDs of the proposals whose lock or election calls have timed out while writing their key. Such a proposal may
     /// still be applied later, and the server may then have to delete the key that it wrote.
     pub timed_out: Latest,
-    cleanups: cleanups::Cleanups,
+    pub cleanups: Cleanups,
+}
+
+impl Service {
+    /// `memory` counts what ended calls leave behind.
+    pub fn new(memory: Share) -> Service {
+        let (searches, kept, timed_out) = Default::default();
+        Service { count: 0, searches, kept, timed_out, cleanups: Cleanups::new(memory) }
+    }
 }
 
 impl Core {

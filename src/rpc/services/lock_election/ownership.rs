@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::cleanups::Cleanup;
 use super::{
     Goal, LockCall, NOT_ELECTION_LEADER, SESSION_EXPIRED, Step, created_at, first_kv, range,
     resignation, with_lock_call,
@@ -261,7 +262,8 @@ impl Core {
     /// lease, and so the same key, may hold the lock.
     fn undo_write(&mut self, txn: &TxnResponse) {
         if let Some(own) = key_to_clean_up(txn) {
-            self.propose_cleanup(&own.key, own.create_revision, own.mod_revision);
+            let (created, written) = (own.create_revision, own.mod_revision);
+            self.queue_cleanup(Cleanup { key: own.key.clone(), created, written });
         }
     }
 
@@ -269,23 +271,23 @@ impl Core {
     /// block later waiters. The key stays if another call with the same lease, and so the same key, may hold the lock.
     pub(super) fn clean_up(&mut self, call: &LockCall) {
         if call.write.needs_cleanup {
-            self.propose_cleanup(&call.key, call.revision, call.write.revision);
+            let (created, written) = (call.revision, call.write.revision);
+            self.queue_cleanup(Cleanup { key: call.key.clone(), created, written });
         }
     }
+}
 
-    /// Proposes to delete the lock or election key of a failed call, provided that the key still has the create
-    /// revision `created` and the mod revision `written`. If the proposal fails, the key is deleted when its lease
-    /// ends.
-    fn propose_cleanup(&mut self, key: &Bytes, created: i64, written: i64) {
-        let mut txn = resignation(key, created);
+impl Cleanup {
+    pub(super) fn transaction(&self) -> TxnRequest {
+        let mut txn = resignation(&self.key, self.created);
         if !mutants::is_on(Mutant::CleanupUndoesAcquisition) {
             txn.compare.push(Compare {
                 target: CompareTarget::Mod as i32,
-                target_union: Some(TargetUnion::ModRevision(written)),
-                ..created_at(key, created)
+                target_union: Some(TargetUnion::ModRevision(self.written)),
+                ..created_at(&self.key, self.created)
             });
         }
-        self.queue_cleanup(prost::Message::encode_to_vec(&txn));
+        txn
     }
 }
 

@@ -1,0 +1,133 @@
+//! The deletion of the keys that waiting Lock calls leave behind.
+
+use prost::Message;
+
+use super::fixture::{Fixture, Peer, frame};
+use super::flood::{Flood, GRANT};
+use super::trio::Trio;
+use crate::auth::Kind::RoleAdd;
+use crate::mvcc::Interval;
+use crate::proto::etcdserverpb::{AuthRoleAddRequest, LeaseGrantRequest};
+use crate::proto::v3lockpb::LockRequest;
+
+const LOCK: &str = "/v3lockpb.Lock/Lock";
+
+/// The number of keys of the locks whose names begin with `l`.
+fn keys(fixture: &Fixture) -> i64 {
+    let applier = &fixture.server.node().applier;
+    applier.mvcc.reader(applier.store.view()).count(Interval::new(b"l", b"m"), 0).unwrap() as i64
+}
+
+fn cancel(peer: &mut Peer, fixture: &mut Fixture, stream: u32) {
+    peer.send(fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
+}
+
+/// Makes `count` calls for the lock `name` on three connections. Returns those that wait.
+fn contend(flood: &mut Flood, name: &str, count: i64) -> Vec<(usize, u32)> {
+    let (before, mut calls) = (keys(&flood.fixture), Vec::new());
+    let batch = if name.len() > 100 { 1 } else { 200 };
+    for leases in Vec::from_iter(before + 1..=before + count).chunks(batch) {
+        for &id in leases {
+            flood.call(id as usize % 3, GRANT, &LeaseGrantRequest { id, ttl: 1_000_000 });
+        }
+        flood.finish();
+        for &lease in leases {
+            let (at, lock) =
+                (lease as usize % 3, LockRequest { name: name.to_owned().into(), lease });
+            calls.push((at, flood.peers[at].call(&mut flood.fixture, LOCK, &lock)));
+        }
+        flood.expect_turns_until(|it| Some(&keys(&it.fixture)) == leases.last());
+    }
+    calls.split_off(1)
+}
+
+fn cancel_all(flood: &mut Flood, calls: Vec<(usize, u32)>) {
+    for (at, stream) in calls {
+        cancel(&mut flood.peers[at], &mut flood.fixture, stream);
+    }
+}
+
+#[test]
+fn keys_of_lock_calls_that_end_together_are_all_deleted() {
+    let mut flood = Flood::new(3);
+    let calls = contend(&mut flood, "l", crate::rpc::PENDING_PROPOSALS_MAX as i64 + 500);
+    cancel_all(&mut flood, calls);
+    // The holder keeps its key.
+    flood.expect_turns_until(|it| keys(&it.fixture) == 1);
+}
+
+#[test]
+fn long_keys_are_deleted_a_few_at_a_time_and_count_as_memory_until_then() {
+    let mut flood = Flood::new(3);
+    let long = contend(&mut flood, &"l".repeat(15_000), 100);
+    let short = contend(&mut flood, "l", 2);
+    cancel_all(&mut flood, [long, short].concat());
+    flood.peers.drain(..).for_each(|it| flood.fixture.server.disconnect(it.id));
+    assert!(flood.fixture.server.node().pending_proposals() < 10);
+    let is_short_deleted = |it: &Flood| {
+        let applier = &it.fixture.server.node().applier;
+        let reader = applier.mvcc.reader(applier.store.view());
+        reader.count(Interval::new(b"l/", b"l0"), 0).unwrap() == 1
+    };
+    flood.expect_turns_until(is_short_deleted);
+    assert!(keys(&flood.fixture) > 50);
+    assert!(flood.fixture.server.connections.lasting.bytes() > 50 * 15_000);
+    flood.expect_turns_until(|it| keys(&it.fixture) == 2);
+    assert_eq!(flood.fixture.server.connections.lasting.bytes(), 0);
+}
+
+#[test]
+fn member_that_stops_deletes_the_keys_of_its_waiters_first() {
+    for is_closed in [false, true] {
+        let mut flood = Flood::new(3);
+        contend(&mut flood, "l", 6_000);
+        let Flood { mut fixture, peers, .. } = flood;
+        peers.iter().filter(|_| is_closed).for_each(|it| fixture.server.disconnect(it.id));
+        fixture.server.stop(fixture.now_ms);
+        for _ in 0..1_000 {
+            if fixture.server.is_drained() {
+                break;
+            }
+            fixture.turn();
+            fixture.finish_log_write();
+        }
+        assert!(fixture.server.is_drained());
+        assert_eq!(keys(&fixture), 1);
+    }
+}
+
+#[test]
+fn deletion_is_repeated_if_a_change_of_roles_has_preceded_it() {
+    let mut flood = Flood::new(3);
+    let calls = contend(&mut flood, "l", 2);
+    flood.fixture.secure();
+    let (node, role) = (flood.fixture.server.node_mut(), AuthRoleAddRequest { name: "r".into() });
+    let root = node.applier.auth.root();
+    node.propose_for(root.as_ref(), RoleAdd as u32, &role.encode_to_vec()).unwrap();
+    cancel_all(&mut flood, calls);
+    (0..10).for_each(|_| flood.turn());
+    let Flood { fixture, .. } = &flood;
+    assert_eq!(keys(fixture), 2);
+    assert!(fixture.server.next_deadline(fixture.now_ms) <= fixture.now_ms + 100);
+    flood.expect_turns_until(|it| keys(&it.fixture) == 1);
+}
+
+#[test]
+fn deletion_is_repeated_if_it_does_not_reach_the_leader() {
+    let mut trio = Trio::new(true);
+    let at = trio.follower;
+    let [_, waiter] = [1, 2].map(|lease| {
+        trio.ok(at, "Lease/LeaseGrant", "", &LeaseGrantRequest { id: lease, ttl: 1_000 });
+        let lock = LockRequest { name: "l".into(), lease };
+        let stream = trio.clients[at].call(&mut trio.members[at], LOCK, &lock);
+        trio.pass(200);
+        stream
+    });
+    cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
+    trio.members[at].turn();
+    trio.members[at].server.take_messages();
+    trio.pass(1_000);
+    assert_eq!(keys(&trio.members[at]), 2);
+    trio.pass(20_000);
+    assert_eq!(keys(&trio.members[at]), 1);
+}
