@@ -148,9 +148,8 @@ pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// graceful shutdown, as after its removal from the cluster.
 pub const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Maximum number of concurrent disk operations on the store file. The store itself currently issues fewer. This is a
-/// safeguard, so that a change in the store cannot overflow io_uring's submission queue (`RING_DEPTH`).
-pub const STORE_OPS_IN_FLIGHT_MAX: usize = 32;
+/// Maximum number of concurrent disk operations on the store file. The store itself issues no more, so this is a safeguard.
+pub const STORE_OPS_IN_FLIGHT_MAX: usize = 256;
 
 /// Retry interval for a write that hit a full disk.
 pub const FULL_DISK_RETRY: Duration = Duration::from_millis(200);

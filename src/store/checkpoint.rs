@@ -34,7 +34,7 @@
 use super::Store;
 use super::frames::FrameId;
 use super::limits::{
-    GROW_BYTES_MAX, GROW_BYTES_MIN, GROW_SHARE, KEPT_BYTES_MIN, PAGE_SIZE,
+    GROW_BYTES_MAX, GROW_BYTES_MIN, GROW_SHARE, KEPT_BYTES_MIN, PAGE_SIZE, WRITE_BATCHES_MAX,
     WRITE_BYTES_IN_FLIGHT_MAX, WRITE_BYTES_MAX, WRITES_IN_FLIGHT_MAX,
 };
 use super::meta::Meta;
@@ -150,6 +150,8 @@ pub(super) struct Checkpoints {
     running: Option<Running>,
     in_flight: SmallVec<[InFlight; WRITES_IN_FLIGHT_MAX]>,
     in_flight_bytes: usize,
+    /// The batches of writes that may be in flight.
+    batches: usize,
     last_op: u64,
     /// Whether the last attempt to grow the file failed because the disk was full. If so, the next attempt asks for
     /// less space.
@@ -172,6 +174,7 @@ impl Checkpoints {
             running: None,
             in_flight: SmallVec::new(),
             in_flight_bytes: 0,
+            batches: 1,
             last_op: 0,
             short_of_space: false,
             growth_bytes_min: GROW_BYTES_MIN,
@@ -321,6 +324,12 @@ impl Store {
         self.checkpoints.running.as_ref().is_some_and(Running::is_spill)
     }
 
+    /// Lets [`Store::next_op`] hand out this many batches of writes, if no operation is in flight now.
+    pub(crate) fn allow_batches(&mut self, batches: usize) {
+        let most = if self.checkpoints.in_flight.is_empty() { WRITE_BATCHES_MAX } else { 1 };
+        self.checkpoints.batches = batches.clamp(1, most);
+    }
+
     /// The next file operation to perform. `None` if there is none, or if an operation in flight must complete first.
     pub fn next_op(&mut self) -> Option<(OpId, Op)> {
         loop {
@@ -336,8 +345,9 @@ impl Store {
                     running.phase = if erases { Phase::EraseMeta } else { Phase::Pages };
                 }
                 Phase::Pages => {
-                    if self.checkpoints.in_flight.len() >= WRITES_IN_FLIGHT_MAX
-                        || self.checkpoints.in_flight_bytes >= WRITE_BYTES_IN_FLIGHT_MAX
+                    let Checkpoints { in_flight, in_flight_bytes, batches, .. } = &self.checkpoints;
+                    if in_flight.len() >= batches * WRITES_IN_FLIGHT_MAX
+                        || *in_flight_bytes >= batches * WRITE_BYTES_IN_FLIGHT_MAX
                     {
                         return None;
                     }

@@ -65,6 +65,10 @@ pub const WRITES_IN_FLIGHT_MAX: usize = 32;
 /// A disk writes this much in a few milliseconds, so a checkpoint delays a WAL write by no more than that.
 pub const WRITE_BYTES_IN_FLIGHT_MAX: usize = 256 * 1024;
 
+/// These two limits describe a batch. After a long event-loop iteration, up to this many batches are handed out together. The
+/// disk I/O layer writes one after the other.
+pub(crate) const WRITE_BATCHES_MAX: usize = 8;
+
 /// Divisor that sets how much spare space is added when the file grows: 1/64 of the needed size, clamped between
 /// `GROW_BYTES_MIN` and `GROW_BYTES_MAX`. The spare space keeps growth rare, which matters because each growth costs a
 /// metadata sync. The file is truncated when more than twice the spare space is unused.

@@ -90,6 +90,8 @@ pub struct CheckpointPolicy {
     ended: u64,
     wanted: u64,
     started_ms: u64,
+    /// The time of the last event-loop iteration.
+    turn_ms: u64,
     /// Rate limit of the running checkpoint: the total bytes that it may have submitted to the disk by now.
     allowed_bytes: u64,
     hurry: bool,
@@ -133,6 +135,7 @@ impl CheckpointPolicy {
             ended: 0,
             wanted: 0,
             started_ms: now_ms,
+            turn_ms: now_ms,
             allowed_bytes: 0,
             hurry: false,
             hurry_mark: 0,
@@ -356,6 +359,9 @@ impl CheckpointPolicy {
 
     /// Begins a checkpoint if one is due, or advances the running one. With `idle`, it writes as fast as without clients.
     pub fn run(&mut self, store: &mut Store, now_ms: u64, idle: bool) {
+        // With one batch for each iteration, a flood that makes them long would make a fast disk seem slow.
+        let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.turn_ms, now_ms));
+        store.allow_batches(passed_ms as usize);
         if !store.is_suspended() {
             self.respilled_bytes = 0;
         } else if self.needs_spill(store) {
@@ -588,6 +594,32 @@ mod tests {
         fixture.now_ms = SPREAD_MS;
         fixture.run(false);
         assert!(fixture.policy.is_past(ticket));
+    }
+
+    #[test]
+    fn long_iteration_hands_out_more_writes_unless_earlier_ones_are_in_flight() {
+        let mut fixture = Fixture::new();
+        fixture.write(32);
+        fixture.policy.request_run();
+        for now_ms in [0, 100] {
+            fixture.now_ms = now_ms;
+            fixture.run(false);
+        }
+        let Fixture { store, policy, now_ms, .. } = &mut fixture;
+        policy.hurry();
+        let mut in_flight = Vec::new();
+        let kib = [(1, true), (4, false), (4, true), (100, true)].map(|(turn_ms, is_written)| {
+            in_flight.extract_if(.., |_| is_written).for_each(|id| store.op_done(id));
+            *now_ms += turn_ms;
+            policy.run(store, *now_ms, false);
+            let mut bytes = 0;
+            while let Some((id, Op::Write { data, .. })) = store.next_op() {
+                bytes += data.len();
+                in_flight.push(id);
+            }
+            bytes >> 10
+        });
+        assert_eq!(kib, [256, 0, 1_024, 2_048]);
     }
 
     #[test]

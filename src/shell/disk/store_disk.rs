@@ -15,6 +15,7 @@ use crate::shell::limits::{FULL_DISK_RETRY, TRUNCATE_STEP_BYTES, ZERO_CHUNK_BYTE
 use crate::shell::optional_syscalls;
 use crate::shell::runtime::file::{self, Access};
 use crate::shell::runtime::{Timer, blocking};
+use crate::store::limits::{WRITE_BYTES_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX};
 use crate::store::{self, Warmer};
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -119,7 +120,7 @@ impl StoreDisk {
         Grown::Done
     }
 
-    /// Writes a batch of `(offset, data)` chunks and starts their writeback. On a full disk, it waits for free space.
+    /// Writes `(offset, data)` chunks in batches and starts their writeback. On a full disk, it waits for free space.
     pub async fn write(&self, pieces: Vec<(u64, Vec<u8>)>, log: &LogDisk) {
         let pieces = Arc::new(pieces);
         while self.try_write(&pieces).await == Grown::NoSpace {
@@ -155,37 +156,37 @@ impl StoreDisk {
         Grown::Done
     }
 
-    /// Makes one attempt to write a batch of `(offset, data)` chunks to the store file and to start their writeback.
+    /// Makes one attempt to write `(offset, data)` chunks to the store file and to start their writeback.
     ///
     /// The blocks are already allocated, but the write can still hit a full disk: the file may share its blocks with a
     /// reflink copy, or the file system may never overwrite in place. Nothing is lost then, because
-    /// [`StoreDisk::write`] retries the whole batch.
+    /// [`StoreDisk::write`] retries all of them.
     async fn try_write(&self, pieces: &Arc<Vec<(u64, Vec<u8>)>>) -> Grown {
         let first = pieces.first().map(|(offset, _)| *offset);
-        let range = |(offset, data): &(u64, Vec<u8>)| *offset..*offset + data.len() as u64;
-        let ranges: Vec<Range<u64>> = pieces.iter().map(range).collect();
-        // One writeback call for the whole range submits all chunks together. The pages between them are clean.
-        let span = ranges.iter().cloned().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
-        let before = self.written_last.replace(span.clone());
+        let mut before = self.written_last.replace(batches(pieces).last().and_then(span));
         let (file, warmer, no_fsync) = (self.shared.clone(), self.warmer.get(), self.no_fsync);
         let pieces = pieces.clone();
         let written = blocking(move || {
-            for (offset, data) in pieces.iter() {
-                match file.write_all_at(data, *offset) {
-                    Err(error) if files::is_no_space(&error) => return Ok(Grown::NoSpace),
-                    other => other?,
+            for batch in batches(&pieces) {
+                for (offset, data) in batch {
+                    match file.write_all_at(data, *offset) {
+                        Err(error) if files::is_no_space(&error) => return Ok(Grown::NoSpace),
+                        other => other?,
+                    }
                 }
-            }
-            // Map the pages now: during writeback, the first access to a page could block.
-            if let Some(map) = warmer {
-                ranges.iter().for_each(|range| _ = map.populate(range));
-            }
-            // Wait for the previous batch and not for this one, so that the disk stays busy but its queue stays short.
-            for (range, flags) in
-                [(span, libc::SYNC_FILE_RANGE_WRITE), (before, libc::SYNC_FILE_RANGE_WAIT_BEFORE)]
-            {
-                if let Some(range) = range.filter(|_| !no_fsync) {
-                    write_back(&file, &range, flags)?;
+                // Map the pages now: during writeback, the first access to a page could block.
+                if let Some(map) = warmer {
+                    batch.iter().for_each(|chunk| _ = map.populate(&range_of(chunk)));
+                }
+                // Wait for the previous batch and not for this one, so that the disk stays busy but its queue stays short.
+                let previous = std::mem::replace(&mut before, span(batch));
+                for (range, flags) in [
+                    (span(batch), libc::SYNC_FILE_RANGE_WRITE),
+                    (previous, libc::SYNC_FILE_RANGE_WAIT_BEFORE),
+                ] {
+                    if let Some(range) = range.filter(|_| !no_fsync) {
+                        write_back(&file, &range, flags)?;
+                    }
                 }
             }
             Ok(Grown::Done)
@@ -264,6 +265,28 @@ impl StoreDisk {
     }
 }
 
+/// Splits chunks into the batches that the disk gets at a time.
+fn batches(mut rest: &[(u64, Vec<u8>)]) -> impl Iterator<Item = &[(u64, Vec<u8>)]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = rest.iter().take(WRITES_IN_FLIGHT_MAX).take_while(|(_, data)| {
+            let has_room = bytes < WRITE_BYTES_IN_FLIGHT_MAX;
+            bytes += data.len();
+            has_room
+        });
+        rest.split_off(..fitting.count()).filter(|it| !it.is_empty())
+    })
+}
+
+fn range_of((offset, data): &(u64, Vec<u8>)) -> Range<u64> {
+    *offset..*offset + data.len() as u64
+}
+
+/// One writeback call for this range submits all chunks of a batch together. The pages between them are clean.
+fn span(batch: &[(u64, Vec<u8>)]) -> Option<Range<u64>> {
+    batch.iter().map(range_of).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+}
+
 /// Calls `sync_file_range` on a byte range; `flags` select whether it starts the writeback or waits for it. This does
 /// not make the range durable; only a sync does.
 fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Result<()> {
@@ -298,6 +321,12 @@ mod tests {
     use crate::config::Io;
     use crate::shell::runtime::Loop;
     use std::fs::TryLockError;
+
+    #[test]
+    fn batch_ends_at_the_limit_on_its_writes_or_on_its_bytes() {
+        let chunks = [vec![(0, vec![0; 64 << 10]); 9], vec![(0, vec![0; 1]); 40]].concat();
+        assert_eq!(Vec::from_iter(batches(&chunks).map(<[_]>::len)), [4, 4, 32, 9]);
+    }
 
     #[test]
     fn device_errors_during_writeback_are_not_ignored() {
