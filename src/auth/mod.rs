@@ -88,11 +88,13 @@ struct User {
     is_root: bool,
     /// The auth revision from which the user has existed. It is not stored.
     added: u64,
+    /// Whether `added` is the revision of a snapshot, so that the user may be older.
+    is_from_snapshot: bool,
 }
 
 impl User {
     fn new(stored: authpb::User, added: u64) -> User {
-        User { stored, rights: Arc::default(), is_root: false, added }
+        User { stored, rights: Arc::default(), is_root: false, added, is_from_snapshot: false }
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -174,7 +176,9 @@ impl Auth {
     pub fn take_tokens(&mut self, former: Auth) {
         (self.tokens, self.losses) = (former.tokens, former.losses);
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
-        self.users.values_mut().for_each(|user| user.added = self.revision);
+        for user in self.users.values_mut() {
+            (user.added, user.is_from_snapshot) = (self.revision, true);
+        }
         let is_kept = |(name, then): &(&String, &Permissions)| {
             self.merged.get(*name).is_some_and(|now| now.readable() == then.readable())
         };
@@ -202,7 +206,7 @@ impl Auth {
                 self.losses.note(name, &ALL_KEYS, &rights.unwrap_or_default(), former.users.len());
             }
             if let Some(same) = same {
-                same.added = then.added;
+                (same.added, same.is_from_snapshot) = (then.added, then.is_from_snapshot);
             }
         }
         if self.is_enabled && !former.is_enabled {
@@ -270,6 +274,11 @@ impl Auth {
     /// Whether `who` still exists, and is not a later user of its name.
     pub(crate) fn has_user(&self, who: &Identity) -> bool {
         self.users.get(&who.user).is_some_and(|it| it.added <= who.revision)
+    }
+
+    /// Whether a snapshot has left it open if the user with the name of `who` is a later one.
+    pub(crate) fn may_be_replaced(&self, who: &Identity) -> bool {
+        self.users.get(&who.user).is_some_and(|it| it.is_from_snapshot && it.added > who.revision)
     }
 
     /// Whether `who` has lost the right to read a range after the first `since` losses, as far as that is unchecked.

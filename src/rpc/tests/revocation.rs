@@ -577,6 +577,30 @@ fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again()
 }
 
 #[test]
+fn watcher_that_began_before_a_snapshot_with_its_user_is_told_to_log_in() {
+    for has_jwt in [false, true] {
+        let mut world = World::new();
+        if has_jwt {
+            let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
+            world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
+            world.token = world.fixture.log_in("u", "u");
+        }
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "other".to_owned() });
+        // The member lags, and knows no user yet.
+        let mut arrived = std::mem::take(&mut world.fixture.server.node_mut().applier.auth);
+        let stream = world.watch(&["a"]);
+        let auth = &mut world.fixture.server.node_mut().applier.auth;
+        std::mem::swap(&mut auth.tokens, &mut arrived.tokens);
+        let former = std::mem::replace(auth, arrived);
+        auth.take_tokens(former);
+        // A simple token is known only now. This gives the stream its user before the first watcher is checked.
+        world.watch_on(stream, &["b"]);
+        assert!(world.watched(stream)[1].is_empty(), "{has_jwt}");
+        assert_eq!(world.user.status(stream).0, Some("14"), "{has_jwt}");
+    }
+}
+
+#[test]
 fn watch_goes_on_when_users_are_loaded_again_after_an_unrelated_change() {
     let mut world = World::new();
     let stream = world.watch(&["a"]);

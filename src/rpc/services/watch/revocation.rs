@@ -329,12 +329,18 @@ impl Core {
         else {
             return;
         };
-        let losses = &self.node.applier.auth.losses;
-        let is_enabled_since =
-            watching.guard.as_ref().is_some_and(|it| losses.has_enabled(call.user(), it.0.get()));
+        let auth = &self.node.applier.auth;
         let has_certificate = call.who.as_ref().is_some_and(|who| who.revision == BY_CERTIFICATE);
-        // A client with a certificate may have a password too, for which it could not get a token yet.
-        let lacks_token = call.who.is_none() || (has_certificate && is_enabled_since);
+        let lacks_token = match (&call.who, &watching.guard) {
+            // A client with a certificate may have a password too, for which it could not get a token yet.
+            // After a snapshot, only a new login can show that a token is not that of an earlier user with this name.
+            (Some(who), Some(guard)) => {
+                auth.losses.has_enabled(&who.user, guard.0.get())
+                    && (has_certificate || auth.may_be_replaced(who))
+            }
+            // The stream may have got its user after this watcher.
+            _ => true,
+        };
         // The proxy accepts no certificate with a name for itself. It cannot log in.
         let may_be_proxy = call.proxy.may_be_proxy && !has_certificate;
         if lacks_token && !may_be_proxy {
@@ -344,7 +350,6 @@ impl Core {
                 None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
             };
         }
-        let auth = &self.node.applier.auth;
         call.proxy.has_denial |= may_be_proxy;
         call.proxy.lacks_user |=
             may_be_proxy && call.who.as_ref().is_none_or(|who| !auth.has_user(who));
