@@ -3,7 +3,8 @@
 //! After each loss of a right to read (`auth::losses`), a pass checks the streams of its user in bounded steps. Until it ends, each watcher
 //! is also checked before it gets events. The checks use the name of the stream's user, because its token may have expired.
 //!
-//! A user with thousands of ranges or watchers can take long. So the passes get equal shares, and those that may need long merges begin later.
+//! A user with thousands of ranges or watchers can take long. So half of the time goes to the pass that seems shortest. The other half
+//! goes to the oldest one, because short passes can follow each other without an end.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,16 +143,21 @@ impl StreamSink<'_> {
 pub struct Revocations {
     /// A watch stream that has had watchers without a user is also listed under [`ANONYMOUS`].
     streams: BTreeMap<String, BTreeSet<StreamKey>>,
-    /// The passes by the value of `clock` at which they are due, and by their user.
-    passes: BTreeMap<(usize, String), Pass>,
-    /// The steps that a pass would have got with an equal share, if it had always waited.
-    clock: usize,
+    /// The passes by their number, which is the order of their beginning.
+    passes: BTreeMap<u64, Pass>,
+    /// The steps and the number of each pass.
+    by_steps: BTreeSet<(usize, u64)>,
+    /// How many more checks have gone to the oldest passes than to the shortest.
+    lead: isize,
     /// The time of the last step, while there are passes.
     step_ms: Option<u64>,
 }
 
 #[derive(Default)]
 struct Pass {
+    user: String,
+    /// The steps of the merges that it may need, and those that it has taken.
+    steps: usize,
     /// The number of losses at its first step.
     losses: Option<u64>,
     /// The last stream that it has checked.
@@ -179,6 +185,22 @@ impl Revocations {
                 self.streams.remove(user);
             }
         }
+    }
+
+    fn queue(&mut self, number: u64, pass: Pass) {
+        self.by_steps.insert((pass.steps, number));
+        self.passes.insert(number, pass);
+    }
+
+    /// Takes the pass whose turn it is.
+    fn take_next(&mut self) -> Option<(u64, Pass)> {
+        let number = match self.lead < 0 {
+            true => *self.passes.keys().next()?,
+            false => self.by_steps.first()?.1,
+        };
+        let pass = self.passes.remove(&number)?;
+        self.by_steps.remove(&(pass.steps, number));
+        Some((number, pass))
     }
 
     #[cfg(test)]
@@ -233,46 +255,47 @@ impl Core {
         let (losses, revocations) =
             (&mut self.node.applier.auth.losses, &mut self.watch.revocations);
         if !losses.has_unchecked() {
-            revocations.step_ms = None;
+            (revocations.step_ms, revocations.lead) = (None, 0);
             return false;
         }
         for user in losses.take_due() {
-            let due = revocations.clock + losses.merge_steps(&user);
-            revocations.passes.insert((due, user), Pass::default());
+            let number = revocations.passes.last_key_value().map_or(0, |it| it.0 + 1);
+            let steps = losses.merge_steps(&user);
+            revocations.queue(number, Pass { user, steps, ..Pass::default() });
         }
         let last_ms = revocations.step_ms.replace(self.now_ms).unwrap_or(self.now_ms);
         let factor = self.now_ms.saturating_sub(last_ms) / CHECKS_INTERVAL_MS;
         let mut left = CHECKS_PER_TURN * factor.clamp(1, CHECKS_FACTOR_MAX) as usize;
         while left > 0
-            && let Some(((due, user), mut pass)) = self.watch.revocations.passes.pop_first()
+            && let Some((number, mut pass)) = self.watch.revocations.take_next()
         {
             let checked = *pass.losses.get_or_insert(self.node.applier.auth.losses.count());
             let mut checks = 1;
-            let has_more = self.step_pass(connections, &user, &mut pass, &mut checks);
+            let has_more = self.step_pass(connections, &mut pass, &mut checks);
             left = left.saturating_sub(checks);
-            let (revocations, steps) = (&mut self.watch.revocations, checks * CHECK_STEPS);
-            revocations.clock += steps.div_ceil(revocations.passes.len() + 1);
+            let revocations = &mut self.watch.revocations;
+            revocations.lead += if revocations.lead < 0 { 1 } else { -1 } * checks as isize;
+            pass.steps += checks * CHECK_STEPS;
             if has_more {
-                revocations.passes.insert((due + steps, user), pass);
+                revocations.queue(number, pass);
             } else {
-                self.node.applier.auth.losses.forget(user, checked);
+                self.node.applier.auth.losses.forget(pass.user, checked);
             }
         }
         // Entries and calls may have waited for the end of a pass.
         true
     }
 
-    /// Checks the next streams of `user`, and counts its `checks`. Returns whether there may be more.
+    /// Checks the next streams of a pass, and counts its `checks`. Returns whether there may be more.
     fn step_pass(
         &mut self,
         connections: &mut Connections,
-        user: &str,
         pass: &mut Pass,
         checks: &mut usize,
     ) -> bool {
         while *checks < CHECKS_PER_STEP {
             let after = (pass.last.map_or(Unbounded, Excluded), Unbounded);
-            let streams = self.watch.revocations.streams.get(user);
+            let streams = self.watch.revocations.streams.get(&pass.user);
             let Some(&key) = streams.and_then(|it| it.range(after).next()) else {
                 return false;
             };

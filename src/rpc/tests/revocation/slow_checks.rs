@@ -149,6 +149,19 @@ fn calls_that_take_rights_wait_before_the_log_while_the_check_is_behind() {
     assert_eq!(later.map(|it| world.root.status(it).0), [Some("0"); 2]);
 }
 
+/// The password equals the name.
+fn add_user(world: &mut World, name: &str, roles: &[&str]) {
+    let (user, password) = (name.to_owned(), name.to_owned());
+    world.ok(
+        "Auth/UserAdd",
+        &pb::AuthUserAddRequest { name: user.clone(), password, ..Default::default() },
+    );
+    for role in roles {
+        let request = pb::AuthUserGrantRoleRequest { user: user.clone(), role: (*role).into() };
+        world.ok("Auth/UserGrantRole", &request);
+    }
+}
+
 /// Deletes `role`, and runs event-loop iterations until the only watcher of `stream` is denied.
 fn delete_role_until_denial(world: &mut World, role: &str, stream: u32) {
     world.send("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: role.into() });
@@ -174,12 +187,7 @@ fn watcher_with_a_quick_check_ends_before_the_slow_checks_of_others() {
         world.user.message(&mut world.fixture, stream, &request, false);
         world.fixture.turn();
     }
-    let (name, password) = ("w".to_owned(), "w".to_owned());
-    world.ok("Auth/UserAdd", &pb::AuthUserAddRequest { name, password, ..Default::default() });
-    world.ok(
-        "Auth/UserGrantRole",
-        &pb::AuthUserGrantRoleRequest { user: "w".into(), role: "lost".into() },
-    );
+    add_user(&mut world, "w", &["lost"]);
     world.token = world.fixture.log_in("w", "w");
     let stream = world.watch(&["k5/1"]);
     delete_role_until_denial(&mut world, "lost", stream);
@@ -249,19 +257,8 @@ fn user_without_large_roles_is_checked_before_many_users_with_them() {
     }
     // The last name is that of the user without the large role `u`.
     let names = Vec::from_iter((100..128).map(|n| format!("n{n}")));
-    for (name, roles) in
-        names.iter().map(|it| (&**it, &["lost", "u"][..])).chain([("w", &["lost"][..])])
-    {
-        let (user, password) = (name.to_owned(), name.to_owned());
-        world.ok(
-            "Auth/UserAdd",
-            &pb::AuthUserAddRequest { name: user.clone(), password, ..Default::default() },
-        );
-        for role in roles {
-            let request = pb::AuthUserGrantRoleRequest { user: user.clone(), role: (*role).into() };
-            world.ok("Auth/UserGrantRole", &request);
-        }
-    }
+    names.iter().for_each(|it| add_user(&mut world, it, &["lost", "u"]));
+    add_user(&mut world, "w", &["lost"]);
     for name in &names {
         world.token = world.fixture.log_in(name, name);
         world.watch(&["k5/1"; 200]);
@@ -270,4 +267,34 @@ fn user_without_large_roles_is_checked_before_many_users_with_them() {
     let stream = world.watch(&["k5/1"]);
     delete_role_until_denial(&mut world, "lost", stream);
     assert!(world.fixture.server.core.watch.hub.len() > 3_000);
+}
+
+#[test]
+fn long_pass_ends_although_the_short_passes_of_other_users_keep_beginning() {
+    let mut world = World::new();
+    let names = Vec::from_iter((0..28).map(|n| format!("n{n}")));
+    names.iter().for_each(|it| add_user(&mut world, it, &["u"]));
+    for name in &names {
+        world.token = world.fixture.log_in(name, name);
+        world.watch(&["a"; 90]);
+    }
+    world.token = world.fixture.log_in("u", "u");
+    world.watch(&["a"; 10_000]);
+    world.send("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: "u".into() });
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    let revocation = pb::AuthRoleRevokePermissionRequest {
+        role: "u".into(),
+        key: "x".into(),
+        range_end: "y".into(),
+    };
+    for _ in 0..20 {
+        let node = world.fixture.server.node_mut();
+        let grant = grant(Type::Read, "x", "y").encode_to_vec();
+        node.propose_for(Some(&root), RoleGrantPermission as u32, &grant).unwrap();
+        node.propose_for(Some(&root), RoleRevokePermission as u32, &revocation.encode_to_vec())
+            .unwrap();
+        world.fixture.turn();
+        world.fixture.finish_log_write();
+    }
+    assert_eq!(world.fixture.server.core.watch.hub.len(), 28 * 90);
 }
