@@ -361,7 +361,9 @@ impl CheckpointPolicy {
     pub fn run(&mut self, store: &mut Store, now_ms: u64, idle: bool) {
         // With one batch for each iteration, a flood that makes them long would make a fast disk seem slow.
         let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.turn_ms, now_ms));
-        store.allow_batches(passed_ms as usize);
+        // A leader throttles writes to the speed of its own checkpoints, so a follower that is further behind must be faster.
+        let is_far_behind = self.is_beyond(store, OVERRUN_BYTES / 3);
+        store.allow_batches(if is_far_behind { usize::MAX } else { passed_ms as usize });
         if !store.is_suspended() {
             self.respilled_bytes = 0;
         } else if self.needs_spill(store) {

@@ -111,6 +111,20 @@ fn long_iteration_hands_out_more_writes_unless_earlier_ones_are_in_flight() {
 }
 
 #[test]
+fn checkpoint_that_is_far_behind_hands_out_the_most_writes_in_each_iteration() {
+    let mut fixture = Fixture::new();
+    fixture.write(32);
+    fixture.policy.request_run();
+    for now_ms in [0, 100] {
+        fixture.now_ms = now_ms;
+        fixture.run(false);
+    }
+    fixture.write(60);
+    fixture.policy.run(&mut fixture.store, fixture.now_ms + 1, false);
+    assert_eq!(std::iter::from_fn(|| fixture.store.next_op()).count(), 2_048 / 64);
+}
+
+#[test]
 fn checkpoint_speeds_up_as_more_pages_get_dirty() {
     let mut fixture = Fixture::new();
     fixture.write(32);
