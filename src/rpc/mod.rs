@@ -366,9 +366,10 @@ impl Server {
         core.needs_turn = false;
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
-        let began = core.metrics.clock();
+        let (began, cost) = (core.metrics.clock(), core.node.applier.store.cost());
         // After an error, the store may have half of an entry. So no outcome is handled: its call might read the store.
         core.node.turn(now_ms, &mut output)?;
+        let apply_cost = core.node.applier.store.cost().saturating_sub(cost);
         if !output.outcomes.is_empty() {
             // Entries are not timed one by one, so each is charged the mean.
             let mean_s = (core.metrics.clock() - began) / output.outcomes.len() as f64;
@@ -405,7 +406,7 @@ impl Server {
         self.resume_large_requests();
         let core = &mut self.core;
         core.serve_loaded_reads(&mut self.connections);
-        core.run_waiting_reads(&mut self.connections);
+        core.run_waiting_reads(&mut self.connections, apply_cost);
         core.feed_watchers(&mut self.connections)?;
         // After `feed_watchers`: a compaction may only remove revisions that the watchers have been offered.
         core.node.background(now_ms)?;

@@ -453,8 +453,8 @@ impl Core {
         self.run_queue(connections, Class::Write);
     }
 
-    /// Serves waiting reads with the rest of this turn's budget.
-    pub(crate) fn run_waiting_reads(&mut self, connections: &mut Connections) {
+    /// Serves waiting reads with the rest of this turn's budget. The entries of this turn have had `apply_cost`.
+    pub(crate) fn run_waiting_reads(&mut self, connections: &mut Connections, apply_cost: u64) {
         self.unblock(connections);
         self.scheduler.offer_streams();
         self.offer_tasks();
@@ -465,7 +465,8 @@ impl Core {
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
         let busy = connections.waiting.holders() + self.scheduler.streams.flows();
-        self.scheduler.budget = TurnBudget::new(busy, self.node.applies_late());
+        let late_cost = self.node.applies_late().then_some(apply_cost);
+        self.scheduler.budget = self.scheduler.budget.next(busy, late_cost);
         self.node.set_batch_cost(self.scheduler.budget.batch());
     }
 

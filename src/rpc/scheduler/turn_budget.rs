@@ -5,6 +5,7 @@
 //! their number.
 //!
 //! The leader does not wait for one follower. So while entries are late, they get most of a turn, or reads could keep them late for ever.
+//! If their batches end early, as before each compaction, reads skip some turns.
 
 use crate::rpc::limits::{INPUT_COST_MAX, QUANTUM_COST, TURN_COST, WRITE_WINDOW_COST};
 
@@ -13,31 +14,41 @@ const READS_COST_MIN: u64 = TURN_COST / 3;
 const APPLY_COST_MIN: u64 = TURN_COST / 2;
 /// The budget for each busy connection. Chosen so that 300 of them get the full budget.
 const CONNECTION_COST: u64 = 10_000;
+/// While entries are late, reads wait until those have had this cost.
+const LATE_COST_MIN: u64 = TURN_COST / 2;
+/// The least that a turn adds to that cost.
+const SHORT_TURN_COST: u64 = 100_000;
 
 #[derive(Clone, Copy)]
 pub struct TurnBudget {
     /// The cost of reads and streams while no entry is late.
     base: u64,
-    applies_late: bool,
+    /// While entries are late: their cost since the last turn with reads.
+    late_cost: Option<u64>,
 }
 
 impl Default for TurnBudget {
     fn default() -> TurnBudget {
-        TurnBudget::new(0, false)
+        TurnBudget { base: READS_COST_MIN, late_cost: None }
     }
 }
 
 impl TurnBudget {
-    /// The budget beside this many `busy` connections.
-    pub fn new(busy: usize, applies_late: bool) -> TurnBudget {
+    /// The budget of the next turn, beside this many `busy` connections. If entries are late, `late_cost` is their cost in this turn.
+    pub fn next(self, busy: usize, late_cost: Option<u64>) -> TurnBudget {
         let base = (busy as u64 * CONNECTION_COST).clamp(READS_COST_MIN, TURN_COST);
-        TurnBudget { base, applies_late }
+        let before = self.late_cost.filter(|it| *it < LATE_COST_MIN).unwrap_or(0);
+        TurnBudget { base, late_cost: late_cost.map(|it| before + it.max(SHORT_TURN_COST)) }
     }
 
     /// The cost of reads and streams.
     #[inline]
     pub fn reads(self) -> u64 {
-        if self.applies_late { QUANTUM_COST } else { self.base }
+        match self.late_cost {
+            None => self.base,
+            Some(..LATE_COST_MIN) => 0,
+            Some(_) => QUANTUM_COST,
+        }
     }
 
     /// The cost of a batch of entries that are not late.
@@ -47,7 +58,7 @@ impl TurnBudget {
 
     /// The cost of the next batch of entries.
     pub fn batch(self) -> u64 {
-        if self.applies_late { TURN_COST } else { self.apply() }
+        if self.late_cost.is_some() { TURN_COST } else { self.apply() }
     }
 
     /// The cost of the open proposals. It holds three batches: one is written, one is applied, and one is collected.

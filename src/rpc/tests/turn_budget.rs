@@ -5,7 +5,7 @@ use prost::Message;
 use super::flood::{Flood, PUT, RANGE, op, put};
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
+use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest, TxnRequest};
 use crate::rpc::limits::{QUANTUM_COST, TURN_COST};
 
 /// The highest cost of some turns, after the first ones have counted the connections.
@@ -54,6 +54,22 @@ fn entries_that_are_late_get_the_time_of_a_list_flood() {
     });
     assert!(2 * late[0] > 3 * early[0], "entries: {early:?}, then {late:?}");
     assert!((1..early[1]).contains(&late[1]), "lists: {early:?}, then {late:?}");
+}
+
+#[test]
+fn late_entries_that_take_a_turn_each_do_not_wait_for_lists_in_each() {
+    let mut flood = Flood::new(20);
+    begin_list_flood(&mut flood);
+    for revision in 1..=1_000 {
+        let compaction = CompactionRequest { revision, physical: false }.encode_to_vec();
+        flood.fixture.server.node_mut().propose(Kind::Compaction, &compaction).unwrap();
+    }
+    flood.expect_turns_until(|it| it.fixture.server.node().applies_late());
+    let before = flood.open.len();
+    (0..300).for_each(|_| flood.turn());
+    assert!(flood.fixture.server.node().applies_late());
+    let lists = before - flood.open.len();
+    assert!((20..200).contains(&lists), "{lists}");
 }
 
 #[test]
