@@ -188,6 +188,11 @@ pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
 }
 
+/// The first field with this `number` of the transaction in an entry.
+pub(crate) fn txn_field(entry: &[u8], number: u32) -> Option<&[u8]> {
+    field_of(request_of(entry, Kind::Txn)?, number)
+}
+
 /// Whether an entry changes keys, leases or users, as a client may have asked.
 pub(crate) fn changes_data(entry: &[u8]) -> bool {
     let kinds = [Kind::Put, Kind::DeleteRange, Kind::Txn, Kind::LeaseGrant, Kind::LeaseRevoke];

@@ -362,6 +362,7 @@ impl Server {
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
         core.run_waiting_writes(&mut self.connections);
+        core.find_takeovers();
         core.request_read_index();
         core.needs_turn = false;
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
@@ -658,6 +659,7 @@ impl Core {
                 // A snapshot has replaced the store. Whatever is in the middle of reading the old one must end or start
                 // again.
                 self.watch.hub.replaced(self.node.applier.mvcc.current_revision());
+                self.locks.cleanups.drop_all();
                 self.end_backups(connections);
                 self.end_scans(connections);
                 self.end_large_responses(connections);

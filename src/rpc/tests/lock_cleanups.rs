@@ -3,11 +3,15 @@
 use prost::Message;
 
 use super::fixture::{Fixture, Peer, frame};
-use super::flood::{Flood, GRANT};
+use super::flood::{Flood, GRANT, TXN, get, op, put};
 use super::trio::Trio;
 use crate::auth::Kind::RoleAdd;
 use crate::mvcc::Interval;
-use crate::proto::etcdserverpb::{AuthRoleAddRequest, LeaseGrantRequest};
+use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{
+    AuthRoleAddRequest, Compare, LeaseGrantRequest, RangeRequest, TxnRequest,
+};
 use crate::proto::v3lockpb::LockRequest;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
@@ -16,6 +20,12 @@ const LOCK: &str = "/v3lockpb.Lock/Lock";
 fn keys(fixture: &Fixture) -> i64 {
     let applier = &fixture.server.node().applier;
     applier.mvcc.reader(applier.store.view()).count(Interval::new(b"l", b"m"), 0).unwrap() as i64
+}
+
+fn has_key(fixture: &Fixture, key: &str) -> bool {
+    let applier = &fixture.server.node().applier;
+    applier.mvcc.reader(applier.store.view()).count(Interval::new(key.as_bytes(), b""), 0).unwrap()
+        == 1
 }
 
 fn cancel(peer: &mut Peer, fixture: &mut Fixture, stream: u32) {
@@ -130,4 +140,43 @@ fn deletion_is_repeated_if_it_does_not_reach_the_leader() {
     assert_eq!(keys(&trio.members[at]), 2);
     trio.pass(20_000);
     assert_eq!(keys(&trio.members[at]), 1);
+}
+
+#[test]
+fn deletions_of_one_connection_do_not_wait_for_those_of_another() {
+    let mut flood = Flood::new(3);
+    let mut calls = contend(&mut flood, "l", 9_000);
+    let last = calls.iter().rfind(|it| it.0 == 0).copied();
+    calls.retain(|it| it.0 != 0);
+    cancel_all(&mut flood, calls.into_iter().chain(last).collect());
+    // The last lease is 9,000.
+    flood.expect_turns_until(|it| !has_key(&it.fixture, "l/2328"));
+    assert!(keys(&flood.fixture) > 7_000, "{}", keys(&flood.fixture));
+}
+
+#[test]
+fn waiting_deletion_is_dropped_if_the_mutex_of_a_client_takes_its_key_over() {
+    // With `keys_only`, this is the transaction of another Lock call, which disables the deletion only by its later write.
+    for keys_only in [false, true] {
+        let mut flood = Flood::new(3);
+        let calls = contend(&mut flood, "l", 3_000);
+        cancel_all(&mut flood, calls);
+        // The last lease is 3,000.
+        let key = "l/bb8";
+        let is_missing = Compare {
+            key: key.into(),
+            target: CompareTarget::Create as i32,
+            target_union: Some(TargetUnion::CreateRevision(0)),
+            ..Default::default()
+        };
+        let txn = TxnRequest {
+            compare: vec![is_missing],
+            success: vec![op(Request::RequestPut(put("unused", Vec::new())))],
+            failure: vec![op(Request::RequestRange(RangeRequest { keys_only, ..get(key) }))],
+        };
+        flood.time(0, TXN, &txn);
+        flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
+        assert_eq!(has_key(&flood.fixture, key), !keys_only);
+        assert_eq!(keys(&flood.fixture), 1 + i64::from(!keys_only));
+    }
 }

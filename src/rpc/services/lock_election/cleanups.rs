@@ -1,18 +1,26 @@
 //! Proposes the deletions of the keys of failed calls, a few at a time.
 //!
 //! Thousands of calls can end together. Their proposals would delay other writes, or be refused and leave keys that block a lock.
-//! Long keys have a queue of their own. A deletion that fails is repeated, because its conditions make it safe at any time.
+//! Long keys have a queue of their own, and the connections take turns. A deletion that fails is repeated.
+//!
+//! A later Lock or Campaign call rewrites the key, which disables the deletion. etcd's client library takes such a key over without
+//! a write. So a deletion is dropped once the log has that client's transaction.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use prost::Message;
 
 use crate::apply::ApplyError;
-use crate::apply::envelope::{Cause, Kind};
+use crate::apply::envelope::{self, Cause, Kind};
 use crate::auth::AuthError;
 use crate::node::ProposeError;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{Compare, RequestOp};
+use crate::raft::{LogIndex, Term};
 use crate::rpc::Core;
 use crate::rpc::transport::backpressure::share::Share;
+use crate::rpc::transport::connection::ConnId;
 
 /// The limit on the size of a queue's deletions that are proposed and not applied. That is about 5 ms of work.
 const WINDOW_BYTES: usize = 256 << 10;
@@ -25,12 +33,17 @@ const SHORT_KEY_BYTES_MAX: usize = 1 << 10;
 const THROTTLED_BYTES_PER_MS: usize = 4_000;
 /// The pause of a queue after a failure.
 const RETRY_MS: u64 = 100;
+/// The numbers of two fields of a `TxnRequest`.
+const COMPARE_FIELD: u32 = 1;
+const FAILURE_FIELD: u32 = 3;
 
 /// The deletion of a key, if it still has these revisions.
 pub struct Cleanup {
     pub key: Bytes,
     pub created: i64,
     pub written: i64,
+    /// The connection of the ended call, if that is known.
+    pub connection: Option<ConnId>,
 }
 
 impl Cleanup {
@@ -45,11 +58,17 @@ pub struct Cleanups {
     queues: [Queue; 2],
     /// The deletions count as memory of streams, so that further locks are refused before these fill the heap.
     memory: Share,
+    /// The mod revision of each key whose deletion is still wanted.
+    wanted: BTreeMap<Bytes, i64>,
+    /// The last entry that was searched for a takeover of these keys, and the term at that time.
+    searched: Option<(Term, LogIndex)>,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Cleanup>,
+    waiting: BTreeMap<Option<ConnId>, VecDeque<Cleanup>>,
+    /// The keys of `waiting` in the order of their turns.
+    turns: VecDeque<Option<ConnId>>,
     /// By the ID of their proposal.
     proposed: BTreeMap<u64, Cleanup>,
     proposed_bytes: usize,
@@ -58,19 +77,37 @@ struct Queue {
 }
 
 impl Queue {
+    fn push(&mut self, cleanup: Cleanup) {
+        let waiting = self.waiting.entry(cleanup.connection).or_default();
+        self.turns.extend(waiting.is_empty().then_some(cleanup.connection));
+        waiting.push_back(cleanup);
+    }
+
+    fn pop(&mut self) -> Option<Cleanup> {
+        let connection = self.turns.pop_front()?;
+        let waiting = self.waiting.get_mut(&connection)?;
+        let cleanup = waiting.pop_front();
+        match waiting.is_empty() {
+            true => _ = self.waiting.remove(&connection),
+
+            false => self.turns.push_back(connection),
+        }
+        cleanup
+    }
+
     fn take_proposed(&mut self, id: u64) -> Option<Cleanup> {
         self.proposed.remove(&id).inspect(|it| self.proposed_bytes -= it.bytes())
     }
 
     fn retry(&mut self, cleanup: Cleanup, now_ms: u64) {
-        self.waiting.push_back(cleanup);
+        self.push(cleanup);
         self.next_ms = now_ms + RETRY_MS;
     }
 }
 
 impl Cleanups {
     pub fn new(memory: Share) -> Cleanups {
-        Cleanups { queues: Default::default(), memory }
+        Cleanups { queues: Default::default(), memory, wanted: BTreeMap::new(), searched: None }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -83,12 +120,56 @@ impl Cleanups {
         paused.map(|it| it.next_ms).min().unwrap_or(u64::MAX)
     }
 
+    /// Drops all deletions, because a snapshot may have hidden a takeover. Their keys end with their leases.
+    pub fn drop_all(&mut self) {
+        self.wanted.clear();
+    }
+
+    fn is_wanted(&self, cleanup: &Cleanup) -> bool {
+        self.wanted.get(&cleanup.key) == Some(&cleanup.written)
+    }
+
     fn forget(&mut self, cleanup: Cleanup) {
+        if self.is_wanted(&cleanup) {
+            self.wanted.remove(&cleanup.key);
+        }
         self.memory.set(self.memory.bytes() - cleanup.bytes());
     }
 }
 
+/// The key that an entry creates unless it exists, as `concurrency.Mutex` and `concurrency.Election` of etcd's client do.
+fn claimed_key(entry: &[u8]) -> Option<Bytes> {
+    let compare = Compare::decode(envelope::txn_field(entry, COMPARE_FIELD)?).ok()?;
+    let key = (compare == super::created_at(&compare.key, 0)).then_some(compare.key)?;
+    // Only the transaction of a Lock or Campaign call reads the key without its value.
+    match RequestOp::decode(envelope::txn_field(entry, FAILURE_FIELD)?).ok()?.request? {
+        Request::RequestRange(read) if read.keys_only => None,
+        _ => Some(key),
+    }
+}
+
 impl Core {
+    /// Drops the deletions of keys that clients have taken over. This must precede the node's turn, which applies entries.
+    #[inline]
+    pub(crate) fn find_takeovers(&mut self) {
+        let Cleanups { wanted, searched, queues, .. } = &mut self.locks.cleanups;
+        if wanted.is_empty() {
+            return;
+        }
+        let raft = self.node.raft();
+        // Another leader may have replaced entries.
+        let last =
+            searched.replace((raft.term(), raft.last_index())).filter(|it| it.0 == raft.term());
+        let new = raft.unapplied_after(last.map_or(0, |it| it.1.0));
+        let claimed = new.filter_map(|entry| claimed_key(&entry.data));
+        if claimed.filter(|key| wanted.remove(key).is_some()).count() > 0 {
+            // The node would send these again after an election.
+            let proposed = queues.iter().flat_map(|it| &it.proposed);
+            let dropped = proposed.filter(|(_, it)| !wanted.contains_key(&it.key));
+            self.node.abandon_proposals(dropped.map(|(id, _)| *id));
+        }
+    }
+
     pub(super) fn queue_cleanup(&mut self, cleanup: Cleanup) {
         // Older members do not rewrite a key that they find (rule 2), so the cleanup is attempted only once, as in etcd.
         if self.node.has_older_members() {
@@ -97,13 +178,14 @@ impl Core {
             }
             return;
         }
-        let Cleanups { queues, memory } = &mut self.locks.cleanups;
+        let Cleanups { queues, memory, wanted, .. } = &mut self.locks.cleanups;
         let at = usize::from(cleanup.key.len() > SHORT_KEY_BYTES_MAX);
         memory.set(memory.bytes() + cleanup.bytes());
         // The key may be part of a much larger buffer.
-        queues[at]
-            .waiting
-            .push_back(Cleanup { key: Bytes::copy_from_slice(&cleanup.key), ..cleanup });
+        let key = Bytes::copy_from_slice(&cleanup.key);
+        let written = wanted.entry(key.clone()).or_default();
+        *written = cleanup.written.max(*written);
+        queues[at].push(Cleanup { key, ..cleanup });
         self.fill_window(at);
     }
 
@@ -141,10 +223,11 @@ impl Core {
         while let queue = &mut self.locks.cleanups.queues[at]
             && queue.proposed_bytes < window
             && queue.next_ms <= self.now_ms
-            && let Some(cleanup) = queue.waiting.pop_front()
+            && let Some(cleanup) = queue.pop()
         {
             // A late deletion is not safe once an older member has joined. The key then ends with its lease.
-            let result = (!self.node.has_older_members()).then(|| self.propose_cleanup(&cleanup));
+            let is_safe = !self.node.has_older_members() && self.locks.cleanups.is_wanted(&cleanup);
+            let result = is_safe.then(|| self.propose_cleanup(&cleanup));
             let queue = &mut self.locks.cleanups.queues[at];
             match result {
                 None | Some(Err(ProposeError::TooLarge)) => self.locks.cleanups.forget(cleanup),
@@ -163,7 +246,7 @@ impl Core {
     }
 
     fn propose_cleanup(&mut self, cleanup: &Cleanup) -> Result<u64, ProposeError> {
-        let txn = prost::Message::encode_to_vec(&cleanup.transaction());
+        let txn = cleanup.transaction().encode_to_vec();
         // Propose as root, because the caller may have lost its permissions meanwhile.
         let root = self.node.applier.auth.root();
         self.node.propose_because(root.as_ref(), Kind::Txn as u32, &txn, Some(Cause::WaitEnded))

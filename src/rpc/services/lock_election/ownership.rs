@@ -263,7 +263,12 @@ impl Core {
     fn undo_write(&mut self, txn: &TxnResponse) {
         if let Some(own) = key_to_clean_up(txn) {
             let (created, written) = (own.create_revision, own.mod_revision);
-            self.queue_cleanup(Cleanup { key: own.key.clone(), created, written });
+            self.queue_cleanup(Cleanup {
+                key: own.key.clone(),
+                created,
+                written,
+                connection: None,
+            });
         }
     }
 
@@ -272,7 +277,8 @@ impl Core {
     pub(super) fn clean_up(&mut self, call: &LockCall) {
         if call.write.needs_cleanup {
             let (created, written) = (call.revision, call.write.revision);
-            self.queue_cleanup(Cleanup { key: call.key.clone(), created, written });
+            let connection = Some(call.caller.connection);
+            self.queue_cleanup(Cleanup { key: call.key.clone(), created, written, connection });
         }
     }
 }
