@@ -188,6 +188,12 @@ pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
 }
 
+/// Whether an entry may compact a later revision than `revision`.
+pub(crate) fn compacts_after(entry: &[u8], revision: i64) -> bool {
+    let request = request_of(entry, Kind::Compaction).map(CompactionRequest::decode);
+    request.is_some_and(|it| it.ok().is_none_or(|it| it.revision > revision))
+}
+
 /// The first field with this `number` of the transaction in an entry.
 pub(crate) fn txn_field(entry: &[u8], number: u32) -> Option<&[u8]> {
     field_of(request_of(entry, Kind::Txn)?, number)

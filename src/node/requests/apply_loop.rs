@@ -31,19 +31,22 @@ impl Node {
         self.applier.mvcc.set_compression(self.may_compress());
         self.applier.mvcc.share_responses(open);
         let dated_to = self.date_commits();
+        let offered = self.applier.mvcc.current_revision();
         let is_held = self.waits_for_checkpoint();
         while !is_changed
             && !is_held
             && self.has_applicable_entry()
             && let Some(entry) = self.requests.committed.pop_front()
         {
-            // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
+            // A compaction of this batch's revisions starts a new one, so that watchers get their events first.
             let cost = self.applier.store.cost();
             let is_enough = applied >= most || bytes >= bytes_max || cost >= cost_max;
             let is_later = dated_to.is_some_and(|last| entry.index > last);
             // A backup must not end between a revocation and its grant.
             let is_enough = is_enough && !self.applier.auth.is_replacing();
-            if is_enough || (applied > 0 && (is_later || envelope::is_compaction(&entry.data))) {
+            if is_enough
+                || (applied > 0 && (is_later || envelope::compacts_after(&entry.data, offered)))
+            {
                 self.requests.committed.push_front(entry);
                 break;
             }
@@ -117,10 +120,10 @@ impl Node {
         self.requests.entry_cost > 0
     }
 
-    /// Whether committed entries are late, and need only the processor.
-    pub(crate) fn applies_late(&self) -> bool {
-        self.requests.backlog.since_ms().is_some_and(|it| it + APPLY_LATE_MS <= self.now_ms)
-            && self.can_apply()
+    /// How long the oldest committed entry has waited, if it is late and needs only the processor.
+    pub(crate) fn late_apply_ms(&self) -> Option<u64> {
+        let waited_ms = self.now_ms.saturating_sub(self.requests.backlog.since_ms()?);
+        (waited_ms >= APPLY_LATE_MS && self.can_apply()).then_some(waited_ms)
     }
 
     /// Whether the next committed entry can be applied without waiting for the disk.

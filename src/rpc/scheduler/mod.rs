@@ -465,7 +465,10 @@ impl Core {
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
         let busy = connections.waiting.holders() + self.scheduler.streams.flows();
-        let late_cost = self.node.applies_late().then_some(apply_cost);
+        // One long entry is no sign that this member is slower than the others.
+        let is_long = self.node.is_in_long_entry();
+        let late_ms = self.node.late_apply_ms().map(|it| if is_long { 0 } else { it });
+        let late_cost = late_ms.map(|it| turn_budget::late_cost(apply_cost, it));
         self.scheduler.budget = self.scheduler.budget.next(busy, late_cost);
         self.node.set_batch_cost(self.scheduler.budget.batch());
     }

@@ -18,6 +18,13 @@ const CONNECTION_COST: u64 = 10_000;
 const LATE_COST_MIN: u64 = TURN_COST / 2;
 /// The least that a turn adds to that cost.
 const SHORT_TURN_COST: u64 = 100_000;
+/// Reads get less and less once entries have waited this long.
+const VERY_LATE_MS: u64 = 100;
+
+/// What entries that have waited for `late_ms` and cost `apply_cost` count towards the next turn with reads.
+pub fn late_cost(apply_cost: u64, late_ms: u64) -> u64 {
+    apply_cost / (2 * late_ms / VERY_LATE_MS).clamp(1, 16)
+}
 
 #[derive(Clone, Copy)]
 pub struct TurnBudget {

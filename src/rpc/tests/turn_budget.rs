@@ -44,7 +44,7 @@ fn entries_that_are_late_get_the_time_of_a_list_flood() {
         let txn = TxnRequest { success: (0..20).map(nth).collect(), ..Default::default() };
         flood.fixture.server.node_mut().propose(Kind::Txn, &txn.encode_to_vec()).unwrap();
     }
-    let [early, late] = [0, 100].map(|pause_ms| {
+    let [early, late, later] = [0, 40, 1_000].map(|pause_ms| {
         let waiting = |it: &Flood| [it.fixture.server.node().pending_proposals(), it.open.len()];
         flood.fixture.now_ms += pause_ms;
         (0..3).for_each(|_| flood.turn());
@@ -54,22 +54,37 @@ fn entries_that_are_late_get_the_time_of_a_list_flood() {
     });
     assert!(2 * late[0] > 3 * early[0], "entries: {early:?}, then {late:?}");
     assert!((1..early[1]).contains(&late[1]), "lists: {early:?}, then {late:?}");
+    assert!(2 * later[1] < late[1], "lists: {late:?}, then {later:?}");
 }
 
 #[test]
 fn late_entries_that_take_a_turn_each_do_not_wait_for_lists_in_each() {
     let mut flood = Flood::new(20);
     begin_list_flood(&mut flood);
-    for revision in 1..=1_000 {
+    let node = flood.fixture.server.node_mut();
+    let first = node.applier.mvcc.current_revision() + 1;
+    for revision in first..first + 1_000 {
+        let compaction = CompactionRequest { revision, physical: false }.encode_to_vec();
+        node.propose(Kind::Put, &put("a", Vec::new()).encode_to_vec()).unwrap();
+        node.propose(Kind::Compaction, &compaction).unwrap();
+    }
+    flood.expect_turns_until(|it| it.fixture.server.node().late_apply_ms().is_some());
+    let before = flood.open.len();
+    (0..300).for_each(|_| flood.turn());
+    assert!(flood.fixture.server.node().late_apply_ms().is_some());
+    let lists = before - flood.open.len();
+    assert!((20..200).contains(&lists), "{lists}");
+}
+
+#[test]
+fn compactions_of_earlier_revisions_share_a_turn() {
+    let mut flood = Flood::new(1);
+    flood.fill(1_000, 1);
+    for revision in (1..=1_000).chain([1; 1_000]) {
         let compaction = CompactionRequest { revision, physical: false }.encode_to_vec();
         flood.fixture.server.node_mut().propose(Kind::Compaction, &compaction).unwrap();
     }
-    flood.expect_turns_until(|it| it.fixture.server.node().applies_late());
-    let before = flood.open.len();
-    (0..300).for_each(|_| flood.turn());
-    assert!(flood.fixture.server.node().applies_late());
-    let lists = before - flood.open.len();
-    assert!((20..200).contains(&lists), "{lists}");
+    assert!(flood.expect_turns_until(|it| it.fixture.server.node().pending_proposals() == 0) < 50);
 }
 
 #[test]
