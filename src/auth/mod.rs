@@ -88,13 +88,11 @@ struct User {
     is_root: bool,
     /// The auth revision from which the user has existed. It is not stored.
     added: u64,
-    /// Whether `added` is the revision of a snapshot, so that the user may be older.
-    is_from_snapshot: bool,
 }
 
 impl User {
     fn new(stored: authpb::User, added: u64) -> User {
-        User { stored, rights: Arc::default(), is_root: false, added, is_from_snapshot: false }
+        User { stored, rights: Arc::default(), is_root: false, added }
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -176,9 +174,7 @@ impl Auth {
     pub fn take_tokens(&mut self, former: Auth) {
         (self.tokens, self.losses) = (former.tokens, former.losses);
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
-        for user in self.users.values_mut() {
-            (user.added, user.is_from_snapshot) = (self.revision, true);
-        }
+        self.users.values_mut().for_each(|user| user.added = self.revision);
         let is_kept = |(name, then): &(&String, &Permissions)| {
             self.merged.get(*name).is_some_and(|now| now.readable() == then.readable())
         };
@@ -190,9 +186,10 @@ impl Auth {
             if !has_password {
                 self.tokens.drop_user(name);
             }
-            // Another user of this name would have needed a deletion, an addition and a role.
+            // Another user of this name would have needed a deletion and an addition. With authentication, it has lost its rights without a role.
             // `root` cannot be deleted while authentication is enabled.
-            let is_same = has_password || self.revision < former.revision + 3 || name == ROOT;
+            let changes = 2 + u64::from(former.is_enabled && self.is_enabled);
+            let is_same = has_password || self.revision < former.revision + changes || name == ROOT;
             let same = now.filter(|_| is_same);
             let keeps_rights = |now: &&mut User| {
                 let roles = &then.stored.roles;
@@ -206,7 +203,7 @@ impl Auth {
                 self.losses.note(name, &ALL_KEYS, &rights.unwrap_or_default(), former.users.len());
             }
             if let Some(same) = same {
-                (same.added, same.is_from_snapshot) = (then.added, then.is_from_snapshot);
+                same.added = then.added;
             }
         }
         if self.is_enabled && !former.is_enabled {
@@ -274,11 +271,6 @@ impl Auth {
     /// Whether `who` still exists, and is not a later user of its name.
     pub(crate) fn has_user(&self, who: &Identity) -> bool {
         self.users.get(&who.user).is_some_and(|it| it.added <= who.revision)
-    }
-
-    /// Whether a snapshot has left it open if the user with the name of `who` is a later one.
-    pub(crate) fn may_be_replaced(&self, who: &Identity) -> bool {
-        self.users.get(&who.user).is_some_and(|it| it.is_from_snapshot && it.added > who.revision)
     }
 
     /// Whether `who` has lost the right to read a range after the first `since` losses, as far as that is unchecked.

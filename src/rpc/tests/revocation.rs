@@ -563,8 +563,8 @@ fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again()
     let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
     world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
     world.token = world.fixture.log_in("u", "u");
-    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
     let stream = world.watch(&["a"]);
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
     let (name, password) = ("u".to_owned(), "other".to_owned());
     world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
     let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
@@ -574,6 +574,25 @@ fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again()
     world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
     put_behind(&mut world, &["a"]);
     assert_eq!(world.watched(stream), [vec![], vec![0]]);
+}
+
+#[test]
+fn outdated_jwt_gives_a_stream_no_user_while_authentication_is_disabled() {
+    let mut world = World::new();
+    let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
+    world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
+    world.token = world.fixture.log_in("u", "u");
+    let (name, password) = ("u".to_owned(), "other".to_owned());
+    world.ok(
+        "Auth/UserChangePassword",
+        &pb::AuthUserChangePasswordRequest { name, password, ..Default::default() },
+    );
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    let stream = world.watch(&["a"]);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["a"]);
+    assert!(world.watched(stream)[0].is_empty());
+    assert_eq!(world.user.status(stream).0, Some("14"));
 }
 
 #[test]

@@ -91,6 +91,8 @@ pub struct WatchCall {
     pub tag: Tag,
     /// Its user, if it has one. That can be known before authentication is enabled.
     who: Option<Box<Identity>>,
+    /// Whether its JWT was of an auth revision that this member had not reached.
+    has_newer_token: bool,
     subscription: early_progress::Subscription,
     proxy: grpc_proxy::StreamState,
 }
@@ -121,6 +123,7 @@ impl WatchCall {
             client: None,
             tag,
             who: None,
+            has_newer_token: false,
             subscription: Default::default(),
         }
     }

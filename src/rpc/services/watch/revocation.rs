@@ -220,6 +220,11 @@ fn user_of(call: &Call) -> Option<&Identity> {
 impl Core {
     fn stream_user(&mut self, credentials: &Credentials) -> Option<Box<Identity>> {
         let who = self.caller_of(credentials).ok()??;
+        // Only without authentication does such a JWT open a stream. It may be that of an earlier user or password.
+        let auth = &self.node.applier.auth;
+        if !auth.is_enabled() && who.revision < auth.revision() {
+            return None;
+        }
         let revision = if credentials.token.is_some() { who.revision } else { BY_CERTIFICATE };
         Some(Box::new(Identity { revision, ..who }))
     }
@@ -234,6 +239,8 @@ impl Core {
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return false };
         if call.who.is_none() && (call.watchers.is_empty() || self.is_auth_enabled()) {
             call.who = self.stream_user(credentials);
+            let newer = self.node.applier.auth.revision() + 1..BY_CERTIFICATE;
+            call.has_newer_token = call.who.as_ref().is_some_and(|it| newer.contains(&it.revision));
         }
         call.who.is_some()
     }
@@ -356,10 +363,10 @@ impl Core {
         let has_certificate = call.who.as_ref().is_some_and(|who| who.revision == BY_CERTIFICATE);
         let lacks_token = match (&call.who, &watching.guard) {
             // A client with a certificate may have a password too, for which it could not get a token yet.
-            // After a snapshot, only a new login can show that a token is not that of an earlier user with this name.
+            // The user of a newer token may have got its rights only after `auth enable`.
             (Some(who), Some(guard)) => {
                 auth.losses.has_enabled(&who.user, guard.0.get())
-                    && (has_certificate || auth.may_be_replaced(who))
+                    && (has_certificate || call.has_newer_token)
             }
             // The stream may have got its user after this watcher.
             _ => true,
