@@ -409,7 +409,7 @@ impl Core {
                 AfterApply::Members => self.member_list_now(),
                 AfterApply::MemberAdded(id) => self.member_added(id),
                 AfterApply::Downgraded => Ok(self.downgraded()),
-                // Users or roles changed after the password check, so the password may no longer be valid.
+                // The password has changed after its check.
                 AfterApply::LoggedIn(login) if !self.is_current(&login) => {
                     tracing::info!("revision when password checked became stale; retrying");
                     return self.check_password(connections, caller, login);

@@ -31,9 +31,8 @@ use crate::rpc::{Core, Server, limits};
 pub struct Login {
     name: String,
     password: Secret,
-    /// The auth revision at the time when the password was checked. The login only succeeds if the auth revision is
-    /// still the same when the login is applied.
-    revision: u64,
+    /// The hash with which the password was compared. The login only succeeds if the user still has it when the login is applied.
+    hash: Bytes,
 }
 
 /// Says why a call waits for a password operation (such as hashing) on another thread. Each variant holds the data that
@@ -321,7 +320,7 @@ impl Core {
     pub(crate) fn authenticate(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: AuthenticateRequest = attempt!(decode(message));
         let AuthenticateRequest { name, password } = request;
-        let login = Login { name, password: Secret::to_compare(password), revision: 0 };
+        let login = Login { name, password: Secret::to_compare(password), hash: Bytes::new() };
         self.read_later(Read::Login(caller, Box::new(login)))
     }
 
@@ -333,9 +332,9 @@ impl Core {
         mut login: Box<Login>,
     ) {
         let result = match self.node.applier.auth.password_of(&login.name) {
-            Ok((hash, revision)) => {
+            Ok((hash, _)) => {
                 // `is_current` compares this when the login is applied, to detect a password change in between.
-                login.revision = revision;
+                login.hash = hash.clone();
                 let op = Op::Compare { password: login.password.clone(), hash };
                 let flow = flow_of(connections, caller, &login.name);
                 self.auth.passwords.push(flow, caller, op, PasswordUse::Login(login))
@@ -403,10 +402,9 @@ impl Core {
         }
     }
 
-    /// Whether no user or role has changed since the password of `login` was checked. If one has, the check is out of
-    /// date.
+    /// Whether the user still has the password that `login` has checked. Other changes must not count, or they would starve a queue of logins.
     pub(crate) fn is_current(&self, login: &Login) -> bool {
-        login.revision == self.node.applier.auth.revision()
+        self.node.applier.auth.password_of(&login.name).is_ok_and(|(hash, _)| hash == login.hash)
     }
 }
 

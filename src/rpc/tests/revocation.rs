@@ -12,6 +12,7 @@ use crate::apply::envelope::Kind;
 use crate::auth::Identity;
 use crate::auth::Kind::{RoleGrantPermission, RoleRevokePermission};
 use crate::auth::jwt::Jwt;
+use crate::node::io::Queue;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
@@ -593,6 +594,30 @@ fn outdated_jwt_gives_a_stream_no_user_while_authentication_is_disabled() {
     put_behind(&mut world, &["a"]);
     assert!(world.watched(stream)[0].is_empty());
     assert_eq!(world.user.status(stream).0, Some("14"));
+}
+
+#[test]
+fn login_is_repeated_only_if_its_own_password_has_changed_since_its_check() {
+    for (name, status) in [("v", "0"), ("u", "3")] {
+        let mut world = World::new();
+        let login = pb::AuthenticateRequest { name: "u".into(), password: "u".into() };
+        let stream = world.user.call(&mut world.fixture, "/etcdserverpb.Auth/Authenticate", &login);
+        let fixture = &mut world.fixture;
+        let check = (0..10).find_map(|_| {
+            fixture.server.turn(fixture.now_ms).unwrap();
+            fixture.poll(Queue::Password)
+        });
+        let (name, password) = (name.to_owned(), "other".to_owned());
+        world.ok(
+            "Auth/UserChangePassword",
+            &pb::AuthUserChangePasswordRequest { name, password, ..Default::default() },
+        );
+        world.fixture.perform(check.expect("a check of the password"));
+        let index = world.fixture.server.node().applier.applied_index();
+        world.settle();
+        assert_eq!(world.user.status(stream).0, Some(status));
+        assert_eq!(world.fixture.server.node().applier.applied_index(), index + 1);
+    }
 }
 
 #[test]
