@@ -273,10 +273,10 @@ pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 /// million watchers.
 pub const WATCHERS_MAX: usize = 10_000_000;
 
-/// Maximum number of password operations (hashing, comparing, or signing a token) that wait for a thread. Chosen as
-/// somewhat more than one core can compute at etcd's default bcrypt cost before a client times out. A client with
+/// Maximum number of password operations (hashing, comparing, or signing a token) that wait for a thread. All
+/// clients log in together after `auth enable`, and a refusal ends the watches of a Go client. A client with
 /// few logins for a user is refused only at twice this number.
-pub const PASSWORDS_WAITING_MAX: usize = 1_000;
+pub const PASSWORDS_WAITING_MAX: usize = 4_000;
 /// Maximum number of password operations, such as bcrypt hashing, that run at the same time. Chosen to be less than the
 /// number of threads for blocking work.
 pub const PASSWORDS_IN_FLIGHT_MAX: usize = 2;
