@@ -465,10 +465,11 @@ impl Core {
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
         let busy = connections.waiting.holders() + self.scheduler.streams.flows();
-        // One long entry is no sign that this member is slower than the others.
-        let is_long = self.node.is_in_long_entry();
-        let late_ms = self.node.late_apply_ms().map(|it| if is_long { 0 } else { it });
-        let late_cost = late_ms.map(|it| turn_budget::late_cost(apply_cost, it));
+        let late_cost = self.node.late_apply_ms().map(|ms| match self.node.is_in_long_entry() {
+            // One long entry is no sign that this member is slower than the others, so reads skip no turn.
+            true => limits::TURN_COST,
+            false => turn_budget::late_cost(apply_cost, ms),
+        });
         self.scheduler.budget = self.scheduler.budget.next(busy, late_cost);
         self.node.set_batch_cost(self.scheduler.budget.batch());
     }
