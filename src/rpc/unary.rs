@@ -339,6 +339,9 @@ impl Core {
     ) {
         // The call may have timed out already.
         let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else {
+            if refusal != Refusal::Invalid {
+                self.cleanup_refused(id);
+            }
             return self.finish_orphan(connections, id, None);
         };
         self.scheduler.window.remove(caller.cost);

@@ -123,7 +123,7 @@ fn deletion_is_repeated_if_a_change_of_roles_has_preceded_it() {
 }
 
 #[test]
-fn deletion_is_repeated_if_it_does_not_reach_the_leader() {
+fn deletion_that_has_timed_out_is_not_repeated_because_it_could_follow_a_takeover() {
     let mut trio = Trio::new(true);
     let at = trio.follower;
     let [_, waiter] = [1, 2].map(|lease| {
@@ -136,10 +136,9 @@ fn deletion_is_repeated_if_it_does_not_reach_the_leader() {
     cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
     trio.members[at].turn();
     trio.members[at].server.take_messages();
-    trio.pass(1_000);
-    assert_eq!(keys(&trio.members[at]), 2);
     trio.pass(20_000);
-    assert_eq!(keys(&trio.members[at]), 1);
+    assert_eq!(keys(&trio.members[at]), 2);
+    assert!(trio.members[at].server.core.locks.cleanups.is_empty());
 }
 
 #[test]

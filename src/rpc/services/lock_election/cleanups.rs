@@ -1,10 +1,10 @@
 //! Proposes the deletions of the keys of failed calls, a few at a time.
 //!
 //! Thousands of calls can end together. Their proposals would delay other writes, or be refused and leave keys that block a lock.
-//! Long keys have a queue of their own, and the connections take turns. A deletion that fails is repeated.
+//! Long keys have a queue of their own, and the connections take turns. A deletion that is refused is repeated.
 //!
 //! A later Lock or Campaign call rewrites the key, which disables the deletion. etcd's client library takes such a key over without
-//! a write. So a deletion is dropped once the log has that client's transaction.
+//! a write. So a deletion is dropped once the log has that client's transaction, or this member may have missed it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -89,7 +89,6 @@ impl Queue {
         let cleanup = waiting.pop_front();
         match waiting.is_empty() {
             true => _ = self.waiting.remove(&connection),
-
             false => self.turns.push_back(connection),
         }
         cleanup
@@ -120,7 +119,7 @@ impl Cleanups {
         paused.map(|it| it.next_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// Drops all deletions, because a snapshot may have hidden a takeover. Their keys end with their leases.
+    /// Drops all deletions, because this member may have missed a takeover. Their keys end with their leases.
     pub fn drop_all(&mut self) {
         self.wanted.clear();
     }
@@ -204,15 +203,26 @@ impl Core {
         }
     }
 
-    /// Repeats the deletions that were refused or have timed out, and proposes waiting ones. The outcomes of this turn must have been handled.
+    /// Repeats the deletion that has this proposal, if there is one.
+    pub(crate) fn cleanup_refused(&mut self, id: u64) {
+        for queue in &mut self.locks.cleanups.queues {
+            if let Some(cleanup) = queue.take_proposed(id) {
+                queue.retry(cleanup, self.now_ms);
+            }
+        }
+    }
+
+    /// Proposes waiting deletions. The outcomes and refusals of this turn must have been handled.
     pub(crate) fn propose_cleanups(&mut self) {
         for at in [0, 1] {
-            let queue = &mut self.locks.cleanups.queues[at];
-            while let Some(&id) = queue.proposed.keys().next()
+            let cleanups = &mut self.locks.cleanups;
+            while let Some(&id) = cleanups.queues[at].proposed.keys().next()
                 && !self.node.is_proposal_open(id)
-                && let Some(cleanup) = queue.take_proposed(id)
+                && let Some(cleanup) = cleanups.queues[at].take_proposed(id)
             {
-                queue.retry(cleanup, self.now_ms);
+                // It has timed out, so this member may be cut off. A later attempt could overtake the entries that it has missed.
+                cleanups.forget(cleanup);
+                cleanups.drop_all();
             }
             self.fill_window(at);
         }
