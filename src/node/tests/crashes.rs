@@ -309,7 +309,6 @@ pub fn crash_at_any_disk_event_loses_no_acknowledged_write() {
 #[test]
 pub fn io_error_at_any_disk_operation_stops_the_member_without_data_loss() {
     let (_, operations) = length_of_run(6);
-    let mut failures = 0;
     for at in 1..=operations {
         let kinds = [(false, false), (true, true), (false, true), (true, false)];
         let kinds = if is_exhaustive() { &kinds[..] } else { &[kinds[at as usize % 4]] };
@@ -317,10 +316,14 @@ pub fn io_error_at_any_disk_operation_stops_the_member_without_data_loss() {
             let _trying = Trying(format!("operation {at}, {for_ever}, {power_goes}"));
             let mut run = Run::new(6);
             run.fixture.disk.fail(Some(Fault { at, for_ever: *for_ever }));
-            while !run.fixture.failed && !run.is_done() {
+            // The last operations belong to settling after the run, so the run may have to go on.
+            for _ in 0..100_000 {
+                if run.fixture.failed {
+                    break;
+                }
                 run.step();
             }
-            failures += u64::from(run.fixture.failed);
+            assert!(run.fixture.failed, "the fault has not stopped the member");
             run.fixture.disk.fail(None);
             match power_goes {
                 true => run.fixture.crash_with(Loss::Sectors),
@@ -329,9 +332,6 @@ pub fn io_error_at_any_disk_operation_stops_the_member_without_data_loss() {
             run.check_and_continue();
         }
     }
-    println!("{failures} failed operations of {operations}");
-    // The last few operations belong to settling after the run, so their faults never trigger.
-    assert!(failures + 10 > operations, "{failures} of {operations}");
 }
 
 #[test]
