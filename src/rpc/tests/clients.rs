@@ -39,6 +39,21 @@ fn login_does_not_time_out_while_its_password_check_is_queued() {
     assert_eq!(peer.answers[&hasty].reset, cancelled, "a client's own deadline holds");
 }
 
+#[test]
+fn four_thousand_logins_wait_without_a_refusal() {
+    let mut fixture = Fixture::ready();
+    fixture.secure();
+    let mut peer = fixture.connect();
+    let login = AuthenticateRequest { name: "root".to_owned(), password: "secret".to_owned() };
+    let path = "/etcdserverpb.Auth/Authenticate";
+    let streams = Vec::from_iter((0..4_001).map(|_| peer.call(&mut fixture, path, &login)));
+    // These turns compare no password.
+    (0..100).for_each(|_| fixture.server.turn(fixture.now_ms).unwrap());
+    peer.take(&mut fixture);
+    let ended = streams.iter().map(|it| peer.status(*it)).filter(|it| it.0.is_some());
+    assert_eq!(Vec::from_iter(ended), [(Some("2"), "etcdserver: too many requests")]);
+}
+
 /// Opens a stream whose header fields may need several frames.
 fn open_with(
     fixture: &mut Fixture,
