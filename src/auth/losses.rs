@@ -129,7 +129,7 @@ impl Losses {
         self.users.get(user).map_or(0, Lost::steps)
     }
 
-    /// The users whose check must begin. None is returned again before [`Losses::forget`] has ended its check.
+    /// Takes the users whose check must begin. A user is returned again only after [`Losses::forget`] has ended its check.
     pub fn take_due(&mut self) -> Vec<String> {
         std::mem::take(&mut self.due)
     }
@@ -292,7 +292,7 @@ mod tests {
         Arc::new(ranges(bits).into_iter().map(role).collect())
     }
 
-    /// Tracks `u`, and so many others that there are `users`.
+    /// Creates an empty state that tracks this number of `users`. One of them is `u`.
     fn tracking(users: usize) -> Losses {
         let mut losses = Losses::default();
         losses.track("u");

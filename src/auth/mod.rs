@@ -186,7 +186,8 @@ impl Auth {
             if !has_password {
                 self.tokens.drop_user(name);
             }
-            // Another user of this name would have needed a deletion and an addition. With authentication, it has lost its rights without a role.
+            // Replacing a user takes two changes: a deletion and an addition. With authentication, a third must grant a role, or
+            // the streams end anyway.
             // `root` cannot be deleted while authentication is enabled.
             let changes = 2 + u64::from(former.is_enabled && self.is_enabled);
             let is_same = has_password || self.revision < former.revision + changes || name == ROOT;

@@ -149,7 +149,8 @@ pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent disk operations on the store file. The store itself issues no more, so this is a safeguard.
-pub const STORE_OPS_IN_FLIGHT_MAX: usize = 256;
+pub const STORE_OPS_IN_FLIGHT_MAX: usize =
+    crate::store::limits::WRITE_BATCHES_MAX * crate::store::limits::WRITES_IN_FLIGHT_MAX;
 
 /// Retry interval for a write that hit a full disk.
 pub const FULL_DISK_RETRY: Duration = Duration::from_millis(200);

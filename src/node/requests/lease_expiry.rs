@@ -97,7 +97,7 @@ impl Node {
         }
     }
 
-    /// Lets an expired lease go first, because a renewal waits for its revocation, and with that the later ones of the same stream.
+    /// Lets an expired lease go first, because a renewal waits for its revocation. That blocks the later renewals of its stream.
     pub(super) fn expedite_expiry(&mut self, lease: LeaseId) {
         let queue = match self.requests.expiries.queued.get(&lease) {
             Some(&(queue, false)) => queue,

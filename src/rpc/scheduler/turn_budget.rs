@@ -14,14 +14,15 @@ const READS_COST_MIN: u64 = TURN_COST / 3;
 const APPLY_COST_MIN: u64 = TURN_COST / 2;
 /// The budget for each busy connection. Chosen so that 300 of them get the full budget.
 const CONNECTION_COST: u64 = 10_000;
-/// While entries are late, reads wait until those have had this cost.
+/// While entries are late, reads run once each time that applying has cost this much.
 const LATE_COST_MIN: u64 = TURN_COST / 2;
-/// The least that a turn adds to that cost.
+/// Each turn counts with at least this cost, so that reads skip 14 turns at most.
 const SHORT_TURN_COST: u64 = 100_000;
-/// Reads get less and less once entries have waited this long.
+/// The share of reads shrinks further once the delay of entries reaches this.
 const VERY_LATE_MS: u64 = 100;
 
-/// What entries that have waited for `late_ms` and cost `apply_cost` count towards the next turn with reads.
+/// Scales down the cost of applying entries as their delay `late_ms` grows. Reads wait until the sum reaches [`LATE_COST_MIN`], so
+/// they run less often.
 pub fn late_cost(apply_cost: u64, late_ms: u64) -> u64 {
     apply_cost / (2 * late_ms / VERY_LATE_MS).clamp(1, 16)
 }

@@ -131,6 +131,13 @@ impl World {
         self.ok("Auth/UserGrantRole", &grant);
     }
 
+    /// Switches the server to JWTs, and logs `u` in again.
+    fn log_in_with_jwt(&mut self) {
+        let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
+        self.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
+        self.token = self.fixture.log_in("u", "u");
+    }
+
     fn revoke_a(&mut self) {
         let (role, key, range_end) = ("u".to_owned(), "a".into(), "b".into());
         let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
@@ -561,9 +568,7 @@ fn stream_of_a_deleted_user_never_gets_the_rights_of_a_later_one() {
 #[test]
 fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again() {
     let mut world = World::new();
-    let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
-    world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
-    world.token = world.fixture.log_in("u", "u");
+    world.log_in_with_jwt();
     let stream = world.watch(&["a"]);
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
     let (name, password) = ("u".to_owned(), "other".to_owned());
@@ -580,9 +585,7 @@ fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again()
 #[test]
 fn outdated_jwt_gives_a_stream_no_user_while_authentication_is_disabled() {
     let mut world = World::new();
-    let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
-    world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
-    world.token = world.fixture.log_in("u", "u");
+    world.log_in_with_jwt();
     let (name, password) = ("u".to_owned(), "other".to_owned());
     world.ok(
         "Auth/UserChangePassword",
@@ -625,9 +628,7 @@ fn watcher_that_began_before_a_snapshot_with_its_user_is_told_to_log_in() {
     for has_jwt in [false, true] {
         let mut world = World::new();
         if has_jwt {
-            let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
-            world.fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
-            world.token = world.fixture.log_in("u", "u");
+            world.log_in_with_jwt();
         }
         world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "other".to_owned() });
         // The member lags, and knows no user yet.

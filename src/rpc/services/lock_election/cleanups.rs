@@ -136,7 +136,7 @@ impl Cleanups {
     }
 }
 
-/// The key that an entry creates unless it exists, as `concurrency.Mutex` and `concurrency.Election` of etcd's client do.
+/// Returns the key that an entry creates if it is missing, as `concurrency.Mutex` and `concurrency.Election` of etcd's client do.
 fn claimed_key(entry: &[u8]) -> Option<Bytes> {
     let compare = Compare::decode(envelope::txn_field(entry, COMPARE_FIELD)?).ok()?;
     let key = (compare == super::created_at(&compare.key, 0)).then_some(compare.key)?;

@@ -28,7 +28,7 @@ const CHECKS_PER_TURN: usize = 2_000;
 /// After a long iteration, it checks that many for each 10 ms, because a watcher must end within a second.
 const CHECKS_INTERVAL_MS: u64 = 10;
 const CHECKS_FACTOR_MAX: u64 = 25;
-/// A pass makes way for the others after this many.
+/// A pass yields to the others after this many checks.
 const CHECKS_PER_STEP: usize = 100;
 /// Keys of this length count as one more check, and so do this many steps through the roles of a user.
 const CHECK_BYTES: usize = 4 << 10;
@@ -220,7 +220,7 @@ fn user_of(call: &Call) -> Option<&Identity> {
 impl Core {
     fn stream_user(&mut self, credentials: &Credentials) -> Option<Box<Identity>> {
         let who = self.caller_of(credentials).ok()??;
-        // Only without authentication does such a JWT open a stream. It may be that of an earlier user or password.
+        // An outdated JWT can open a stream while authentication is disabled. It may belong to an earlier user or password.
         let auth = &self.node.applier.auth;
         if !auth.is_enabled() && who.revision < auth.revision() {
             return None;
