@@ -226,6 +226,15 @@ fn start_with_few_descriptors(flags: &[&str]) -> Server {
     Server::start_prepared("http", flags, Arc::new(limited))
 }
 
+/// Connects from the address `127.0.0.<host>`.
+fn connect_from(host: u8, address: SocketAddr) -> TcpStream {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+    socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).expect("an address");
+    socket.connect(&address.into()).expect("a connection");
+    socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+    TcpStream::from(socket)
+}
+
 #[test]
 fn host_that_leaks_connections_does_not_lock_others_out() {
     for (threads, is_metrics) in [(1, false), (2, false), (1, true)] {
@@ -236,13 +245,7 @@ fn host_that_leaks_connections_does_not_lock_others_out() {
         ];
         let server = start_with_few_descriptors(&[&flags[0], &flags[1]]);
         let address = if is_metrics { metrics } else { server.client };
-        let connect_from = |host: u8| {
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-            socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).expect("an address");
-            socket.connect(&address.into()).expect("a connection");
-            socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
-            TcpStream::from(socket)
-        };
+        let connect_from = |host: u8| connect_from(host, address);
         let is_served = |mut tcp: &TcpStream| {
             let _ = tcp.write_all(b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n");
             let read = tcp.read(&mut [0; 1_024]).map_err(|it| it.kind());
@@ -272,7 +275,8 @@ fn lingering_rejected_connections_do_not_exhaust_file_descriptors() {
     let mut refused = Vec::new();
     let mut most = 0;
     for n in 0..LIMIT + 200 {
-        let mut tcp = TcpStream::connect(server.client).expect("a connection");
+        // The client below has another address, or the limit of this host could close its connection.
+        let mut tcp = connect_from(2, server.client);
         tcp.write_all(b"nonsense\r\n\r\n").expect("the socket takes it");
         refused.push(tcp);
         if n % 10 == 0 {
