@@ -259,7 +259,7 @@ impl Core {
         self.node.applier.store.charge(message.len() as u64);
         let tag = self.note_request(connection, stream, Method::Watch, &message);
         let result =
-            decode_request(message).map(|it| self.answer_watch(connection, stream, tag, it));
+            decode_request(message).and_then(|it| self.answer_watch(connection, stream, tag, it));
         self.metrics.observe_since(Timing::WatchControl, began);
         result
     }
@@ -270,12 +270,15 @@ impl Core {
         stream: StreamId,
         tag: Tag,
         request: WatchRequest,
-    ) {
+    ) -> Result<(), RpcError> {
         let credentials = &connection.credentials(stream);
         let (key, header) = (StreamKey::new(connection.id, stream), self.current_header());
         self.identify_now(connection, stream);
         // The memory for a new watcher, if it may have that.
         let bytes = match &request.request_union {
+            Some(RequestUnion::CreateRequest(it)) if self.needs_another_login(credentials, it) => {
+                return Err(revocation::LOGIN_NEEDED);
+            }
             Some(RequestUnion::CreateRequest(it)) => {
                 let keys = it.key.len() + it.range_end.len();
                 let has_guard = self.has_stream_user(connection, stream, credentials);
@@ -284,7 +287,7 @@ impl Core {
             _ => None,
         };
         let bytes = bytes.filter(|bytes| self.admits_lasting(connection, *bytes));
-        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
         let bytes_before = call.bytes;
         (call.client, call.tag) = (Some(connection.client.clone()), tag.of_client());
         let answer = match request.request_union {
@@ -304,7 +307,8 @@ impl Core {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.subscribe(key, call);
-                return self.send_progress(connection, stream);
+                self.send_progress(connection, stream);
+                return Ok(());
             }
             None => None,
         };
@@ -326,6 +330,7 @@ impl Core {
         }
         // The stream lasts, but its request must not keep the receive buffer alive.
         connection.audited.remove(&stream);
+        Ok(())
     }
 
     /// Responds to a progress request, unless a watcher of the stream is unsynced.

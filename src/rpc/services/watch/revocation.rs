@@ -16,7 +16,7 @@ use crate::auth::{Auth, Identity};
 use crate::grpc::Code;
 use crate::h2::StreamId;
 use crate::mvcc::watch::Recipient;
-use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::rpc::Core;
 use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::error::{self, RpcError};
@@ -40,8 +40,10 @@ const EVENT_STEPS_MAX: usize = CHECKS_PER_TURN * CHECK_STEPS;
 const BY_CERTIFICATE: u64 = u64::MAX;
 
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
-const LOGIN_NEEDED: RpcError =
+pub(super) const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
+/// Clients resume for this long after `auth enable`. The limit ends the retries of one that cannot log in.
+const RESUME_MS: u64 = 60_000;
 
 /// The revision of an event, which is encoded as a field of a `WatchResponse`.
 pub(super) fn revision_of(event: &[u8]) -> i64 {
@@ -151,6 +153,8 @@ pub struct Revocations {
     lead: isize,
     /// The time of the last step, while there are passes.
     step_ms: Option<u64>,
+    /// [`RESUME_MS`] after the last event-loop iteration without authentication.
+    resume_until_ms: u64,
 }
 
 #[derive(Default)]
@@ -245,6 +249,19 @@ impl Core {
         call.who.is_some()
     }
 
+    /// Whether `create` may resume a watcher that [`LOGIN_NEEDED`] has ended, with a JWT that is outdated already.
+    /// A client would take a refusal as final.
+    pub(super) fn needs_another_login(
+        &mut self,
+        credentials: &Credentials,
+        create: &WatchCreateRequest,
+    ) -> bool {
+        create.start_revision > 0
+            && self.now_ms < self.watch.revocations.resume_until_ms
+            && !grpc_proxy::may_have_sent(create)
+            && matches!(self.identity(credentials), Ok(Some(who)) if who.revision < self.auth_revision())
+    }
+
     /// The access of an Observe call that has just passed a permission check.
     pub(crate) fn granted_access(
         &mut self,
@@ -259,6 +276,9 @@ impl Core {
 
     /// Continues the passes. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
+        if !self.is_auth_enabled() {
+            self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
+        }
         let (losses, revocations) =
             (&mut self.node.applier.auth.losses, &mut self.watch.revocations);
         if !losses.has_unchecked() {
