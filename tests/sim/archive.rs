@@ -341,6 +341,8 @@ impl World {
                 wall_clock(id, self.now_us).saturating_add_signed(self.members[&id].wall_jump_ms);
             let own_ms = self.own_ms(id);
             self.process(id).server.set_wall_clock(unix_ms, own_ms);
+            let reading = (self.members[&id].incarnation, wall_clock(id, self.now_us), own_ms);
+            self.archive.clocks.note_reading(id, reading);
             self.save_clock_record(id);
         }
     }
@@ -434,7 +436,13 @@ impl World {
             };
             let is_skipped =
                 matches!(target, Target::Time(ms) if self.archive.clocks.skipped.contains(&ms));
+            let is_paused =
+                matches!(target, Target::Time(ms) if self.archive.clocks.has_jumped_in_pause(ms));
             let check = match self.check_chosen_restore(target, chain) {
+                Err(why) if is_paused && why.contains("a leader's clock") => {
+                    self.count("times refused for a jump during a pause");
+                    Ok(())
+                }
                 Err(why) if is_skipped && why.contains("jumped over") => Ok(()),
                 Err(why)
                     if why.contains("the store's dates") && self.archive.is_unproven(target) =>

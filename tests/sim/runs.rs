@@ -214,6 +214,12 @@ fn small_writes_that_wait_for_the_log_are_checked() {
     }
 }
 
+/// Regression test. With this seed, a wall clock gains on a slow monotonic one during a pause. The model did not see that jump.
+#[test]
+fn time_in_a_pause_with_a_jump_is_refused() {
+    assert!(run(3_301_000_947).counts.contains_key("times refused for a jump during a pause"));
+}
+
 /// Regression test. With these seeds, wrong clocks left a part of an expired range, and every restore needed `--range-id`.
 #[test]
 fn rest_of_an_expired_range_stops_no_restore() {

@@ -3,6 +3,7 @@
 //! A restore to a time must give the true state, or be refused. A warning excuses nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use ringd::archive::{Chain, Target};
 
@@ -15,6 +16,8 @@ use crate::world::World;
 const OFFSETS_MS: [i64; 8] = [0, 0, 0, -8_000, -20_000, -3_600_000, 12_000, 30 * 86_400_000];
 /// An object that is stored this soon after its time must confirm its writer's clock.
 const PROMPT_MS: u64 = 3_000;
+/// A larger change of the wall clock is a jump, as BACKUP.md says.
+const JUMP_MS: u64 = 500;
 
 #[derive(Default)]
 pub struct Clocks {
@@ -27,11 +30,36 @@ pub struct Clocks {
     pub skipped: std::ops::Range<u64>,
     /// How far the store's clock has jumped with them.
     pub store_ahead_ms: i64,
+    /// The last reading of each host: its incarnation, the Unix time without planned jumps, and the monotonic time.
+    readings: BTreeMap<u64, (u64, u64, u64)>,
+    /// The pauses in which a wall clock has gained more than [`JUMP_MS`] on a slow monotonic one, or lost that on a fast one.
+    /// To the member, that is a jump at an unknown time of the pause.
+    pauses: Vec<RangeInclusive<u64>>,
 }
 
 impl Clocks {
     pub fn new(are_wrong: bool) -> Clocks {
         Clocks { are_wrong, ..Clocks::default() }
+    }
+
+    /// Notes that the process on host `id` has read its clocks.
+    pub fn note_reading(
+        &mut self,
+        id: u64,
+        reading @ (incarnation, unix_ms, own_ms): (u64, u64, u64),
+    ) {
+        if let Some((before, from_ms, own_from_ms)) = self.readings.insert(id, reading)
+            && before == incarnation
+            && own_ms - own_from_ms > JUMP_MS
+            && unix_ms.abs_diff(from_ms + own_ms - own_from_ms) > JUMP_MS
+        {
+            self.pauses.push(from_ms..=unix_ms);
+        }
+    }
+
+    /// Whether a clock has jumped during a pause that has the time `ms`.
+    pub fn has_jumped_in_pause(&self, ms: u64) -> bool {
+        self.pauses.iter().any(|it| it.contains(&ms))
     }
 }
 
