@@ -344,6 +344,21 @@ fn tokens_survive_snapshot_install_unless_user_or_password_changed() {
 }
 
 #[test]
+fn snapshot_with_a_new_password_is_a_loss_only_if_it_may_hide_a_new_user() {
+    for (others, is_loss) in [(&["x"][..], false), (&["x", "y"], true)] {
+        let mut fixture = Fixture::enabled();
+        let (since, reopened) = (fixture.open_streams(), fixture.reopened());
+        let who = fixture.who("alice");
+        let former = std::mem::replace(&mut fixture.auth, reopened);
+        fixture.do_all([change_password("alice", "")]);
+        fixture.do_all(others.iter().map(|name| add_role(name)));
+        let mut arrived = fixture.reopened();
+        arrived.take_tokens(former);
+        assert_eq!(arrived.has_lost(&who, since, (b"a", b"")), is_loss);
+    }
+}
+
+#[test]
 fn root_loses_nothing_by_a_snapshot_with_new_passwords() {
     let mut fixture = Fixture::enabled();
     let (since, reopened) = (fixture.open_streams(), fixture.reopened());

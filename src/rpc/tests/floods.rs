@@ -358,9 +358,14 @@ fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
     assert_eq!(flood.fixture.server.connections.large_messages.bytes(), 0);
 }
 
-/// Returns a server with a stalled checkpoint. Puts add dirty pages until `has_backpressure` returns true.
 pub fn with_stalled_checkpoint(has_backpressure: fn(&Node) -> bool) -> Flood {
     let mut flood = Flood::new(2);
+    stall_checkpoint(&mut flood, has_backpressure);
+    flood
+}
+
+/// Stalls the checkpoints. Puts add dirty pages until `has_backpressure` returns true.
+pub(super) fn stall_checkpoint(flood: &mut Flood, has_backpressure: fn(&Node) -> bool) {
     flood.fixture.holds_store = true;
     let budget = MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 };
     let value =
@@ -376,7 +381,6 @@ pub fn with_stalled_checkpoint(has_backpressure: fn(&Node) -> bool) -> Flood {
         (0..100).for_each(|at| flood.call(0, PUT, &put(&format!("{n}/{at}"), value.clone())));
         flood.finish();
     }
-    flood
 }
 
 #[test]

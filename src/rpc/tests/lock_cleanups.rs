@@ -4,15 +4,19 @@ use prost::Message;
 
 use super::fixture::{Fixture, Peer, frame};
 use super::flood::{Flood, GRANT, TXN, get, op, put};
+use super::floods::stall_checkpoint;
 use super::trio::Trio;
+use crate::apply::Notice;
 use crate::auth::Kind::RoleAdd;
 use crate::mvcc::Interval;
+use crate::node::{Node, PeerMessage, Refusal};
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, Compare, LeaseGrantRequest, RangeRequest, TxnRequest,
 };
 use crate::proto::v3lockpb::LockRequest;
+use crate::raft::NodeId;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 
@@ -94,6 +98,9 @@ fn member_that_stops_deletes_the_keys_of_its_waiters_first() {
         let Flood { mut fixture, peers, .. } = flood;
         peers.iter().filter(|_| is_closed).for_each(|it| fixture.server.disconnect(it.id));
         fixture.server.stop(fixture.now_ms);
+        // The log is slow at first. A member that goes on would propose about 500.
+        (0..50).for_each(|_| fixture.turn());
+        assert!(fixture.server.node().pending_proposals() > 1_000);
         for _ in 0..1_000 {
             if fixture.server.is_drained() {
                 break;
@@ -122,8 +129,8 @@ fn deletion_is_repeated_if_a_change_of_roles_has_preceded_it() {
     flood.expect_turns_until(|it| keys(&it.fixture) == 1);
 }
 
-#[test]
-fn deletion_that_has_timed_out_is_not_repeated_because_it_could_follow_a_takeover() {
+/// Cancels a waiting Lock call at a follower. Returns the messages with the deletion of its key, which no other member gets.
+fn cancel_at_follower() -> (Trio, Vec<(NodeId, PeerMessage)>) {
     let mut trio = Trio::new(true);
     let at = trio.follower;
     let [_, waiter] = [1, 2].map(|lease| {
@@ -135,10 +142,56 @@ fn deletion_that_has_timed_out_is_not_repeated_because_it_could_follow_a_takeove
     });
     cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
     trio.members[at].turn();
-    trio.members[at].server.take_messages();
+    let messages = trio.members[at].server.take_messages();
+    (trio, messages)
+}
+
+#[test]
+fn deletion_that_has_timed_out_is_not_repeated_because_it_could_follow_a_takeover() {
+    let (mut trio, _) = cancel_at_follower();
     trio.pass(20_000);
-    assert_eq!(keys(&trio.members[at]), 2);
-    assert!(trio.members[at].server.core.locks.cleanups.is_empty());
+    let follower = &trio.members[trio.follower];
+    assert_eq!(keys(follower), 2);
+    assert!(follower.server.core.locks.cleanups.is_empty());
+}
+
+#[test]
+fn deletion_that_the_leader_has_refused_is_repeated_unless_it_was_invalid() {
+    for (refusal, left) in [(Refusal::TooManyRequests, 1), (Refusal::Invalid, 2)] {
+        let (mut trio, messages) = cancel_at_follower();
+        for (NodeId(leader), message) in messages {
+            if let PeerMessage::Propose { id, attempt, .. } = message {
+                let refused = PeerMessage::Refused { id, attempt, refusal };
+                trio.members[trio.follower].hear(leader, refused);
+            }
+        }
+        trio.pass(500);
+        let follower = &trio.members[trio.follower];
+        assert_eq!(keys(follower), left);
+        assert!(follower.server.core.locks.cleanups.is_empty());
+    }
+}
+
+#[test]
+fn waiting_deletions_are_dropped_at_a_snapshot_because_it_may_have_a_takeover() {
+    let mut flood = Flood::new(3);
+    let calls = contend(&mut flood, "l", 3_000);
+    cancel_all(&mut flood, calls);
+    let server = &mut flood.fixture.server;
+    server.core.notice(&mut server.connections, &Notice::StateReplaced);
+    flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
+    assert!(keys(&flood.fixture) > 2_000, "{}", keys(&flood.fixture));
+}
+
+#[test]
+fn long_keys_are_deleted_slowly_while_writes_are_throttled() {
+    let mut flood = Flood::new(3);
+    let calls = contend(&mut flood, &"l".repeat(15_000), 30);
+    stall_checkpoint(&mut flood, Node::is_choked);
+    cancel_all(&mut flood, calls);
+    let turns = flood.expect_turns_until(|it| keys(&it.fixture) == 1);
+    assert!(turns > 250, "{turns}");
+    assert!(flood.fixture.server.node().is_choked());
 }
 
 #[test]
