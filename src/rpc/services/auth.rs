@@ -48,12 +48,32 @@ enum PasswordUse {
 /// The share of a client, and the hash of the user that it logs in as.
 type Flow = (User, u64);
 
+/// This stands for the user in the logins of watch streams that `auth enable` has ended. They can be thousands at once.
+const RESUMING: u64 = 0;
+/// A flow with more operations alternates between its oldest and its newest, so that a login after a burst is not late too.
+const SHORT_FLOW_MAX: usize = 8;
+
+#[derive(Default)]
+struct Ops {
+    ops: VecDeque<(u64, Op)>,
+    took_newest: bool,
+}
+
+impl Ops {
+    fn pop(&mut self) -> Option<(u64, Op)> {
+        self.took_newest = !self.took_newest && self.ops.len() > SHORT_FLOW_MAX;
+        if self.took_newest { self.ops.pop_back() } else { self.ops.pop_front() }
+    }
+}
+
 /// The slow operations that run on other threads (hashing or comparing a password, signing a JWT), and the calls that
 /// wait for them.
 #[derive(Default)]
 pub struct Passwords {
     /// The operations of each client for each user name.
-    flows: FxHashMap<Flow, VecDeque<(u64, Op)>>,
+    flows: FxHashMap<Flow, Ops>,
+    /// These go first, because a JWT has the auth revision of its login, and could be outdated before its client has it.
+    signatures: VecDeque<(u64, Op)>,
     queue: FairQueue<Flow>,
     queued: usize,
     waiting: FxHashMap<u64, (Caller, PasswordUse)>,
@@ -66,41 +86,63 @@ impl Passwords {
         self.waiting.is_empty()
     }
 
+    /// Whether a burst of operations waits.
+    pub fn has_backlog(&self) -> bool {
+        self.queued > SHORT_FLOW_MAX
+    }
+
     /// Queues a password operation, such as bcrypt hashing. The server's request timeout is suspended until the
     /// operation is done, which is safe because the queue's length is limited. The client's deadline still applies.
     fn push(
         &mut self,
         flow: Flow,
-        mut caller: Caller,
+        caller: Caller,
         op: Op,
         purpose: PasswordUse,
     ) -> Result<(), RpcError> {
-        let is_modest = self.flows.get(&flow).map_or(0, VecDeque::len) < limits::FEW_CALLS;
+        let is_modest = self.flows.get(&flow).map_or(0, |it| it.ops.len()) < limits::FEW_CALLS;
         if self.queued >= limits::PASSWORDS_WAITING_MAX * (1 + usize::from(is_modest)) {
             return Err(error::TOO_MANY_REQUESTS);
         }
+        let number = self.wait(caller, purpose);
+        self.flows.entry(flow).or_default().ops.push_back((number, op));
+        self.queue.push(flow.0, flow, Tier::Expensive);
+        Ok(())
+    }
+
+    /// Queues the signing of a JWT. These need no limit, because no further password is compared while one waits.
+    fn push_signature(&mut self, caller: Caller, op: Op, revision: i64) {
+        let number = self.wait(caller, PasswordUse::Token(revision));
+        self.signatures.push_back((number, op));
+    }
+
+    /// Returns the number of a new operation, for which `caller` waits.
+    fn wait(&mut self, mut caller: Caller, purpose: PasswordUse) -> u64 {
         if !caller.is_clients_deadline {
             caller.deadline_ms = u64::MAX;
         }
         self.last_number += 1;
         self.queued += 1;
-        self.flows.entry(flow).or_default().push_back((self.last_number, op));
-        self.queue.push(flow.0, flow, Tier::Expensive);
         self.waiting.insert(self.last_number, (caller, purpose));
-        Ok(())
+        self.last_number
     }
 
     fn pop(&mut self) -> Option<(u64, Op)> {
+        let next = self.signatures.pop_front().or_else(|| self.pop_flow())?;
+        self.queued -= 1;
+        Some(next)
+    }
+
+    fn pop_flow(&mut self) -> Option<(u64, Op)> {
         let (user, flow) = self.queue.pop()?;
         // All operations count the same.
         self.queue.charge(user, flow, CREDIT);
         let ops = self.flows.get_mut(&flow)?;
-        let next = ops.pop_front();
-        match ops.is_empty() {
+        let next = ops.pop();
+        match ops.ops.is_empty() {
             true => _ = self.flows.remove(&flow),
             false => self.queue.push(user, flow, Tier::Expensive),
         }
-        self.queued -= 1;
         next
     }
 
@@ -117,7 +159,10 @@ impl Passwords {
 }
 
 fn flow_of(connections: &mut Connections, caller: Caller, name: &str) -> Flow {
-    (connections.get(caller.connection).map_or(0, |it| it.client.share()), hash_of_user(name))
+    let Some(connection) = connections.get(caller.connection) else { return Flow::default() };
+    let is_resuming = connection.forced_logins > 0;
+    connection.forced_logins -= u32::from(is_resuming);
+    (connection.client.share(), if is_resuming { RESUMING } else { hash_of_user(name) })
 }
 
 /// The state of the Auth service.
@@ -380,25 +425,17 @@ impl Core {
         login: Login,
         reply: &Reply,
     ) {
-        let made = match &self.options.auth.tokens {
+        match &self.options.auth.tokens {
             TokenKind::Jwt(jwt) => {
                 let revision = self.node.applier.auth.revision();
-                let flow = flow_of(connections, caller, &login.name);
                 let who = auth::Identity { user: login.name, revision };
-                let unix_s = self.unix_ms() / 1000;
-                let op = Op::Sign { jwt: jwt.clone(), who, unix_s };
-                self.auth
-                    .passwords
-                    .push(flow, caller, op, PasswordUse::Token(reply.revision))
-                    .err()
-                    .map(Err)
+                let op = Op::Sign { jwt: jwt.clone(), who, unix_s: self.unix_ms() / 1000 };
+                self.auth.passwords.push_signature(caller, op, reply.revision);
             }
             TokenKind::Simple | TokenKind::None => {
-                Some(Ok(Message::new(&self.header(reply.revision), &reply.body)))
+                let response = Message::new(&self.header(reply.revision), &reply.body);
+                self.reply(connections, caller, Ok(response));
             }
-        };
-        if let Some(result) = made {
-            self.reply(connections, caller, result);
         }
     }
 

@@ -299,6 +299,8 @@ pub struct Connection {
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
     pub(crate) key_bytes: usize,
+    /// The number of its watch streams that were told to log in, less its logins since then.
+    pub(crate) forced_logins: u32,
     /// The second of the last lease grant, and the number of grants in it.
     pub(super) grants: (u64, u32),
     /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request
@@ -717,6 +719,7 @@ impl Connections {
             kept_requests: CallShares::new(&self.kept_requests),
             large_responses: self.large_responses.share(),
             key_bytes: 0,
+            forced_logins: 0,
             grants: (0, 0),
             needs_leader: BTreeSet::new(),
             deadlines: BTreeMap::new(),

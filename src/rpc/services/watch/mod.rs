@@ -276,7 +276,9 @@ impl Core {
         self.identify_now(connection, stream);
         // The memory for a new watcher, if it may have that.
         let bytes = match &request.request_union {
-            Some(RequestUnion::CreateRequest(it)) if self.needs_another_login(credentials, it) => {
+            Some(RequestUnion::CreateRequest(it))
+                if self.needs_another_login((connection, stream), credentials, it) =>
+            {
                 return Err(revocation::LOGIN_NEEDED);
             }
             Some(RequestUnion::CreateRequest(it)) => {

@@ -42,7 +42,8 @@ const BY_CERTIFICATE: u64 = u64::MAX;
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 pub(super) const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
-/// Clients resume for this long after `auth enable`. The limit ends the retries of one that cannot log in.
+/// Clients may resume for this long after `auth enable`, and after each sign that one still does. The limit ends the retries of
+/// one that cannot log in.
 const RESUME_MS: u64 = 60_000;
 
 /// The revision of an event, which is encoded as a field of a `WatchResponse`.
@@ -153,7 +154,7 @@ pub struct Revocations {
     lead: isize,
     /// The time of the last step, while there are passes.
     step_ms: Option<u64>,
-    /// [`RESUME_MS`] after the last event-loop iteration without authentication.
+    /// The end of the time in which clients resume: see [`RESUME_MS`].
     resume_until_ms: u64,
 }
 
@@ -249,17 +250,33 @@ impl Core {
         call.who.is_some()
     }
 
-    /// Whether `create` may resume a watcher that [`LOGIN_NEEDED`] has ended, with a JWT that is outdated already.
+    /// Whether `create` may resume a watcher that [`LOGIN_NEEDED`] has ended, although its token is no longer good.
     /// A client would take a refusal as final.
     pub(super) fn needs_another_login(
         &mut self,
+        (connection, stream): (&Connection, StreamId),
         credentials: &Credentials,
         create: &WatchCreateRequest,
     ) -> bool {
-        create.start_revision > 0
-            && self.now_ms < self.watch.revocations.resume_until_ms
-            && !grpc_proxy::may_have_sent(create)
-            && matches!(self.identity(credentials), Ok(Some(who)) if who.revision < self.auth_revision())
+        if create.start_revision <= 0
+            || self.now_ms >= self.watch.revocations.resume_until_ms
+            || !self.is_auth_enabled()
+            || grpc_proxy::may_have_sent(create)
+        {
+            return false;
+        }
+        let has_watchers = matches!(connection.calls.get(&stream), Some(Call::Watch(it)) if !it.watchers.is_empty());
+        let is_needed = match self.identity(credentials) {
+            Ok(Some(who)) => who.revision < self.auth_revision(),
+            // Without watchers, the stream may be from after `auth enable`, and its client has no password then.
+            Ok(None) => has_watchers,
+            Err(_) => true,
+        };
+        // A client that cannot log in gets no watchers, so it does not extend the time.
+        if is_needed && has_watchers {
+            self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
+        }
+        is_needed
     }
 
     /// The access of an Observe call that has just passed a permission check.
@@ -276,7 +293,8 @@ impl Core {
 
     /// Continues the passes. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
-        if !self.is_auth_enabled() {
+        let is_resuming = self.now_ms < self.watch.revocations.resume_until_ms;
+        if !self.is_auth_enabled() || (is_resuming && self.auth.passwords.has_backlog()) {
             self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
         }
         let (losses, revocations) =
@@ -394,6 +412,7 @@ impl Core {
         // The proxy accepts no certificate with a name for itself. It cannot log in.
         let may_be_proxy = call.proxy.may_be_proxy && !has_certificate;
         if lacks_token && !may_be_proxy {
+            connection.forced_logins = connection.forced_logins.saturating_add(1);
             return match call.long {
                 // No trailers can be sent in the middle of a message.
                 Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),

@@ -82,29 +82,164 @@ fn watcher_that_began_before_a_snapshot_with_its_user_is_told_to_log_in() {
     }
 }
 
-#[test]
-fn watcher_that_resumes_with_an_outdated_jwt_is_told_to_log_in_for_a_minute() {
-    let mut world = World::new();
-    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
-    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
-    world.log_in_with_jwt();
-    // The status of the stream, and whether each response is a refusal.
-    let watch = |world: &mut World, start_revision: i64| {
-        let stream = world.open("/etcdserverpb.Watch/Watch");
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+
+#[derive(Debug, PartialEq)]
+enum Outcome {
+    Created,
+    Refused,
+    LoginNeeded,
+}
+
+impl World {
+    fn just_enabled() -> World {
+        let mut world = World::new();
+        world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+        world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+        world
+    }
+
+    fn create(&mut self, stream: u32, start_revision: i64) -> Outcome {
         let create =
             pb::WatchCreateRequest { key: "a".into(), start_revision, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        world.user.message(&mut world.fixture, stream, &request, false);
-        world.settle();
-        let responses = world.user.answers[&stream].messages::<pb::WatchResponse>();
-        let status = world.user.status(stream).0.map(str::to_owned);
-        (status, Vec::from_iter(responses.iter().map(|it| it.canceled)))
-    };
-    assert_eq!(watch(&mut world, 1), (None, vec![false]));
-    world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: "other".to_owned() });
-    assert_eq!(watch(&mut world, 1), (Some("14".to_owned()), vec![]));
-    assert_eq!(watch(&mut world, 0), (None, vec![true]));
-    world.fixture.now_ms += 60_000;
-    world.settle();
-    assert_eq!(watch(&mut world, 1), (None, vec![true]));
+        self.user.message(&mut self.fixture, stream, &request, false);
+        self.settle();
+        let responses = self.user.answers[&stream].messages::<pb::WatchResponse>();
+        match (self.user.status(stream).0, responses.last().map(|it| it.canceled)) {
+            (Some("14"), _) => Outcome::LoginNeeded,
+            (None, Some(false)) => Outcome::Created,
+            (None, Some(true)) => Outcome::Refused,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn create_on_new_stream(&mut self, start_revision: i64) -> Outcome {
+        let stream = self.open(WATCH);
+        self.create(stream, start_revision)
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.fixture.now_ms += ms;
+        self.settle();
+    }
+
+    /// Sends a login for each name. No password is compared yet.
+    fn queue_logins(&mut self, peer: &mut Peer, names: &[&str]) -> Vec<u32> {
+        let login =
+            |name: &str| pb::AuthenticateRequest { name: name.into(), password: name.into() };
+        let streams = names.iter().map(|it| peer.call(&mut self.fixture, LOGIN, &login(it)));
+        let streams = streams.collect();
+        self.turn_without_passwords();
+        streams
+    }
+
+    fn turn_without_passwords(&mut self) {
+        for _ in 0..4 {
+            self.fixture.server.turn(self.fixture.now_ms).unwrap();
+            while let Some(work) = self.fixture.poll(Queue::Log) {
+                self.fixture.perform(work);
+            }
+            self.fixture.finish_log_write();
+        }
+    }
+
+    /// The number of password operations until the login on `stream` has succeeded.
+    fn operations_until(&mut self, peer: &mut Peer, stream: u32) -> usize {
+        let is_over = |_: &usize| {
+            let work = self.fixture.poll(Queue::Password).unwrap();
+            self.fixture.perform(work);
+            self.turn_without_passwords();
+            peer.take(&mut self.fixture);
+            peer.answers.contains_key(&stream) && peer.status(stream).0 == Some("0")
+        };
+        (1..).find(is_over).unwrap()
+    }
+}
+
+#[test]
+fn watcher_that_resumes_with_an_outdated_token_is_told_to_log_in_for_a_minute() {
+    for has_jwt in [false, true] {
+        let mut world = World::just_enabled();
+        match has_jwt {
+            true => world.log_in_with_jwt(),
+            false => world.token = world.fixture.log_in("u", "u"),
+        }
+        assert_eq!(world.create_on_new_stream(1), Outcome::Created);
+        let (name, password) = ("u".to_owned(), "u".to_owned());
+        let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        world.ok("Auth/UserChangePassword", &change);
+        assert_eq!(world.create_on_new_stream(0), Outcome::Refused);
+        world.pass(50_000);
+        assert_eq!(world.create_on_new_stream(1), Outcome::LoginNeeded);
+        world.pass(10_000);
+        assert_eq!(world.create_on_new_stream(1), Outcome::Refused);
+    }
+}
+
+#[test]
+fn watcher_without_a_token_is_told_to_log_in_only_on_a_stream_from_before_auth_enable() {
+    let mut world = World::new();
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.token.clear();
+    ["a", "a"].into_iter().for_each(|key| world.put(key));
+    world.ok("KV/Compact", &pb::CompactionRequest { revision: 3, physical: false });
+    // A compacted watcher does not end its stream at `auth enable`.
+    let stream = world.open(WATCH);
+    world.create(stream, 1);
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    assert_eq!(world.create(stream, 3), Outcome::LoginNeeded);
+    assert_eq!(world.create_on_new_stream(3), Outcome::Refused);
+}
+
+#[test]
+fn time_to_resume_lasts_while_watchers_resume_or_logins_wait() {
+    let mut world = World::just_enabled();
+    for round in 0..3 {
+        world.log_in_with_jwt();
+        let stream = world.watch(&["a"]);
+        world.ok("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: round.to_string() });
+        world.pass(40_000);
+        assert_eq!(world.create(stream, 1), Outcome::LoginNeeded);
+    }
+    let mut peer = world.fixture.connect();
+    world.queue_logins(&mut peer, &["v"; 20]);
+    for _ in 0..3 {
+        world.fixture.now_ms += 40_000;
+        world.turn_without_passwords();
+    }
+    assert_eq!(world.create_on_new_stream(1), Outcome::LoginNeeded);
+    world.pass(61_000);
+    assert_eq!(world.create_on_new_stream(1), Outcome::Refused);
+}
+
+#[test]
+fn login_passes_those_of_the_watch_streams_that_auth_enable_has_ended() {
+    let mut world = World::new();
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.token.clear();
+    (0..100).for_each(|_| _ = world.watch(&["a"]));
+    world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    let mut peer = world.fixture.connect();
+    let mut watchers = std::mem::replace(&mut world.user, world.fixture.connect());
+    [peer.id, watchers.id].iter().for_each(|id| world.fixture.endpoint().addressed(*id, "host:1"));
+    world.queue_logins(&mut watchers, &["u"; 50]);
+    let stream = world.queue_logins(&mut peer, &["u"])[0];
+    world.queue_logins(&mut watchers, &["u"; 50]);
+    assert!(world.operations_until(&mut peer, stream) <= 2);
+}
+
+#[test]
+fn neither_the_first_nor_the_last_login_of_a_burst_waits_for_the_others() {
+    for (has_jwt, at) in [(false, 0), (false, 49), (true, 0), (true, 49)] {
+        let mut world = World::new();
+        if has_jwt {
+            world.log_in_with_jwt();
+        }
+        let mut peer = world.fixture.connect();
+        let stream = world.queue_logins(&mut peer, &["u"; 50])[at];
+        let count = world.operations_until(&mut peer, stream);
+        assert!(count <= 4, "{count}");
+    }
 }
