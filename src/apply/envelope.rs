@@ -194,9 +194,9 @@ pub(crate) fn compacts_after(entry: &[u8], revision: i64) -> bool {
     request.is_some_and(|it| it.ok().is_none_or(|it| it.revision > revision))
 }
 
-/// The first field with this `number` of the transaction in an entry.
-pub(crate) fn txn_field(entry: &[u8], number: u32) -> Option<&[u8]> {
-    field_of(request_of(entry, Kind::Txn)?, number)
+/// The encoded transaction in an entry.
+pub(crate) fn txn_of(entry: &[u8]) -> Option<&[u8]> {
+    request_of(entry, Kind::Txn)
 }
 
 /// Whether an entry changes keys, leases or users, as a client may have asked.
@@ -323,7 +323,7 @@ fn request_of(entry: &[u8], kind: Kind) -> Option<&[u8]> {
     field_of(entry, kind as u32)
 }
 
-pub(super) fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
+pub(crate) fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
     fields(entry).find(|(field, _)| *field == wanted).map(|(_, inner)| inner)
 }
 

@@ -291,6 +291,9 @@ impl Core {
             return apply_error(&error).into();
         }
         let proposed = self.node.propose_for(who.as_ref(), field, message);
+        if proposed.is_ok() && field == Kind::Txn as u32 {
+            self.note_proposed_txn(message);
+        }
         if let (Ok(id), Some(client)) = (&proposed, &credentials.client) {
             self.node.note_origin(*id, client.origin.clone());
         }

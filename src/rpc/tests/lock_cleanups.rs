@@ -55,6 +55,21 @@ fn contend(flood: &mut Flood, name: &str, count: i64) -> Vec<(usize, u32)> {
     calls.split_off(1)
 }
 
+/// The transaction with which the mutex of etcd's client asks for a lock, unless it has `keys_only`.
+fn claim(key: &'static str, keys_only: bool) -> TxnRequest {
+    let is_missing = Compare {
+        key: key.into(),
+        target: CompareTarget::Create as i32,
+        target_union: Some(TargetUnion::CreateRevision(0)),
+        ..Default::default()
+    };
+    TxnRequest {
+        compare: vec![is_missing],
+        success: vec![op(Request::RequestPut(put("unused", Vec::new())))],
+        failure: vec![op(Request::RequestRange(RangeRequest { keys_only, ..get(key) }))],
+    }
+}
+
 fn cancel_all(flood: &mut Flood, calls: Vec<(usize, u32)>) {
     for (at, stream) in calls {
         cancel(&mut flood.peers[at], &mut flood.fixture, stream);
@@ -129,8 +144,8 @@ fn deletion_is_repeated_if_a_change_of_roles_has_preceded_it() {
     flood.expect_turns_until(|it| keys(&it.fixture) == 1);
 }
 
-/// Cancels a waiting Lock call at a follower. Returns the messages with the deletion of its key, which no other member gets.
-fn cancel_at_follower() -> (Trio, Vec<(NodeId, PeerMessage)>) {
+/// Returns a cluster, and the stream of a Lock call that waits at its follower.
+fn wait_at_follower() -> (Trio, u32) {
     let mut trio = Trio::new(true);
     let at = trio.follower;
     let [_, waiter] = [1, 2].map(|lease| {
@@ -140,6 +155,13 @@ fn cancel_at_follower() -> (Trio, Vec<(NodeId, PeerMessage)>) {
         trio.pass(200);
         stream
     });
+    (trio, waiter)
+}
+
+/// Cancels that call. Returns the messages with the deletion of its key, which no other member gets.
+fn cancel_at_follower() -> (Trio, Vec<(NodeId, PeerMessage)>) {
+    let (mut trio, waiter) = wait_at_follower();
+    let at = trio.follower;
     cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
     trio.members[at].turn();
     let messages = trio.members[at].server.take_messages();
@@ -215,20 +237,55 @@ fn waiting_deletion_is_dropped_if_the_mutex_of_a_client_takes_its_key_over() {
         cancel_all(&mut flood, calls);
         // The last lease is 3,000.
         let key = "l/bb8";
-        let is_missing = Compare {
-            key: key.into(),
-            target: CompareTarget::Create as i32,
-            target_union: Some(TargetUnion::CreateRevision(0)),
-            ..Default::default()
-        };
-        let txn = TxnRequest {
-            compare: vec![is_missing],
-            success: vec![op(Request::RequestPut(put("unused", Vec::new())))],
-            failure: vec![op(Request::RequestRange(RangeRequest { keys_only, ..get(key) }))],
-        };
-        flood.time(0, TXN, &txn);
+        flood.time(0, TXN, &claim(key, keys_only));
         flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
         assert_eq!(has_key(&flood.fixture, key), !keys_only);
         assert_eq!(keys(&flood.fixture), 1 + i64::from(!keys_only));
     }
+}
+
+#[test]
+fn key_stays_if_it_is_taken_over_before_its_write_is_applied() {
+    for is_taken in [false, true] {
+        let mut flood = Flood::new(1);
+        flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 1_000 });
+        // A takeover before the call must not keep its key.
+        flood.time(0, LOCK, &LockRequest { name: "other".into(), lease: 1 });
+        flood.time(0, TXN, &claim("l/1", false));
+        let lock = LockRequest { name: "l".into(), lease: 1 };
+        let stream = flood.peers[0].call(&mut flood.fixture, LOCK, &lock);
+        cancel_all(&mut flood, vec![(0, stream)]);
+        if is_taken {
+            flood.call(0, TXN, &claim("l/1", false));
+        }
+        (0..10).for_each(|_| flood.turn());
+        assert_eq!(has_key(&flood.fixture, "l/1"), is_taken);
+    }
+}
+
+#[test]
+fn key_stays_if_its_takeover_is_not_yet_or_no_longer_in_the_unapplied_log_of_a_follower() {
+    for is_at_leader in [false, true] {
+        let (mut trio, waiter) = wait_at_follower();
+        let at = if is_at_leader { trio.leader } else { trio.follower };
+        trio.clients[at].call(&mut trio.members[at], TXN, &claim("l/2", false));
+        trio.pass(if is_at_leader { 200 } else { 0 });
+        let at = trio.follower;
+        trio.members[at].turn();
+        cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
+        trio.pass(500);
+        assert!(has_key(&trio.members[at], "l/2"));
+    }
+}
+
+#[test]
+fn leader_deletes_all_keys_although_the_first_deletions_time_out() {
+    let mut flood = Flood::new(3);
+    let calls = contend(&mut flood, "l", 1_500);
+    cancel_all(&mut flood, calls);
+    for _ in 0..100 {
+        flood.fixture.now_ms += 100;
+        flood.fixture.turn();
+    }
+    flood.expect_turns_until(|it| keys(&it.fixture) == 1);
 }

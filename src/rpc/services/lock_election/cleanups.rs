@@ -4,20 +4,19 @@
 //! Long keys have a queue of their own, and the connections take turns. A deletion that is refused is repeated.
 //!
 //! A later Lock or Campaign call rewrites the key, which disables the deletion. etcd's client library takes such a key over without
-//! a write. So a deletion is dropped once the log has that client's transaction, or this member may have missed it.
+//! a write. So a deletion is dropped once this member has seen that client's transaction, or this member may have missed it.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
 
+use super::takeovers::{PROPOSED, Takeovers, claimed_key};
 use crate::apply::ApplyError;
 use crate::apply::envelope::{self, Cause, Kind};
 use crate::auth::AuthError;
 use crate::node::ProposeError;
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, RequestOp};
-use crate::raft::{LogIndex, Term};
+use crate::raft::{Entry, LogIndex, Term};
 use crate::rpc::Core;
 use crate::rpc::transport::backpressure::share::Share;
 use crate::rpc::transport::connection::ConnId;
@@ -33,9 +32,6 @@ const SHORT_KEY_BYTES_MAX: usize = 1 << 10;
 const THROTTLED_BYTES_PER_MS: usize = 4_000;
 /// The pause of a queue after a failure.
 const RETRY_MS: u64 = 100;
-/// The numbers of two fields of a `TxnRequest`.
-const COMPARE_FIELD: u32 = 1;
-const FAILURE_FIELD: u32 = 3;
 
 /// The deletion of a key, if it still has these revisions.
 pub struct Cleanup {
@@ -60,7 +56,9 @@ pub struct Cleanups {
     memory: Share,
     /// The mod revision of each key whose deletion is still wanted.
     wanted: BTreeMap<Bytes, i64>,
-    /// The last entry that was searched for a takeover of these keys, and the term at that time.
+    /// `None` before the first Lock or Campaign call, so that other programs do not pay for the search.
+    takeovers: Option<Takeovers>,
+    /// The last entry that was searched for takeovers, and the term at that time.
     searched: Option<(Term, LogIndex)>,
 }
 
@@ -106,7 +104,13 @@ impl Queue {
 
 impl Cleanups {
     pub fn new(memory: Share) -> Cleanups {
-        Cleanups { queues: Default::default(), memory, wanted: BTreeMap::new(), searched: None }
+        Cleanups {
+            queues: Default::default(),
+            memory,
+            wanted: BTreeMap::new(),
+            takeovers: None,
+            searched: None,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -136,32 +140,48 @@ impl Cleanups {
     }
 }
 
-/// Returns the key that an entry creates if it is missing, as `concurrency.Mutex` and `concurrency.Election` of etcd's client do.
-fn claimed_key(entry: &[u8]) -> Option<Bytes> {
-    let compare = Compare::decode(envelope::txn_field(entry, COMPARE_FIELD)?).ok()?;
-    let key = (compare == super::created_at(&compare.key, 0)).then_some(compare.key)?;
-    // Only the transaction of a Lock or Campaign call reads the key without its value.
-    match RequestOp::decode(envelope::txn_field(entry, FAILURE_FIELD)?).ok()?.request? {
-        Request::RequestRange(read) if read.keys_only => None,
-        _ => Some(key),
-    }
-}
-
 impl Core {
-    /// Drops the deletions of keys that clients have taken over. This must precede the node's turn, which applies entries.
+    /// Prepares for the deletion of `key`, which a Lock or Campaign call is about to write.
+    pub(super) fn expect_cleanup(&mut self, key: &[u8]) {
+        let takeovers = self.locks.cleanups.takeovers.get_or_insert_default();
+        takeovers.end(key, self.node.applier.applied_index());
+    }
+
+    /// Notes a transaction that this member proposes. A follower's log has it only later.
+    #[inline]
+    pub(crate) fn note_proposed_txn(&mut self, txn: &[u8]) {
+        if self.locks.cleanups.takeovers.is_some() {
+            self.drop_cleanups(claimed_key(txn).map(|key| (key, PROPOSED)));
+        }
+    }
+
+    /// Searches the new entries for takeovers. This must precede the node's turn, which applies entries.
     #[inline]
     pub(crate) fn find_takeovers(&mut self) {
-        let Cleanups { wanted, searched, queues, .. } = &mut self.locks.cleanups;
-        if wanted.is_empty() {
+        let Cleanups { takeovers: Some(_), searched, .. } = &mut self.locks.cleanups else {
             return;
-        }
+        };
         let raft = self.node.raft();
         // Another leader may have replaced entries.
         let last =
             searched.replace((raft.term(), raft.last_index())).filter(|it| it.0 == raft.term());
         let new = raft.unapplied_after(last.map_or(0, |it| it.1.0));
-        let claimed = new.filter_map(|entry| claimed_key(&entry.data));
-        if claimed.filter(|key| wanted.remove(key).is_some()).count() > 0 {
+        let claim = |it: &Entry| Some((claimed_key(envelope::txn_of(&it.data)?)?, it.index.0));
+        self.drop_cleanups(Vec::from_iter(new.filter_map(claim)));
+    }
+
+    /// Drops the present and the later deletions of keys that were taken over, each at a log index.
+    fn drop_cleanups(&mut self, keys: impl IntoIterator<Item = (Bytes, u64)>) {
+        let Cleanups { takeovers: Some(takeovers), wanted, queues, .. } = &mut self.locks.cleanups
+        else {
+            return;
+        };
+        let mut was_wanted = false;
+        for (key, index) in keys {
+            takeovers.add(&key, index);
+            was_wanted |= wanted.remove(&key).is_some();
+        }
+        if was_wanted {
             // The node would send these again after an election.
             let proposed = queues.iter().flat_map(|it| &it.proposed);
             let dropped = proposed.filter(|(_, it)| !wanted.contains_key(&it.key));
@@ -170,6 +190,10 @@ impl Core {
     }
 
     pub(super) fn queue_cleanup(&mut self, cleanup: Cleanup) {
+        self.find_takeovers();
+        if self.locks.cleanups.takeovers.as_ref().is_some_and(|it| it.has(&cleanup.key)) {
+            return;
+        }
         // Older members do not rewrite a key that they find (rule 2), so the cleanup is attempted only once, as in etcd.
         if self.node.has_older_members() {
             if let Ok(id) = self.propose_cleanup(&cleanup) {
@@ -214,6 +238,7 @@ impl Core {
 
     /// Proposes waiting deletions. The outcomes and refusals of this turn must have been handled.
     pub(crate) fn propose_cleanups(&mut self) {
+        self.find_takeovers();
         for at in [0, 1] {
             let cleanups = &mut self.locks.cleanups;
             while let Some(&id) = cleanups.queues[at].proposed.keys().next()
@@ -222,7 +247,10 @@ impl Core {
             {
                 // It has timed out, so this member may be cut off. A later attempt could overtake the entries that it has missed.
                 cleanups.forget(cleanup);
-                cleanups.drop_all();
+                // A leader has all entries.
+                if !self.node.raft().is_leader() {
+                    cleanups.drop_all();
+                }
             }
             self.fill_window(at);
         }

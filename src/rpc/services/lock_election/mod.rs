@@ -10,6 +10,7 @@
 mod cleanups;
 mod ownership;
 mod search;
+mod takeovers;
 
 pub use search::Searches;
 
@@ -329,6 +330,9 @@ impl Core {
         });
         match request {
             Some(Some((step, txn))) => {
+                if let (Step::Acquired, Some(compare)) = (&step, txn.compare.first()) {
+                    self.expect_cleanup(&compare.key);
+                }
                 let result = self.check_lock_txn(&txn);
                 self.lock_propose(connections, caller, result, step, Kind::Txn, &txn);
             }
