@@ -15,8 +15,10 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, Compare, LeaseGrantRequest, RangeRequest, TxnRequest,
 };
+use crate::proto::v3electionpb::LeaderRequest;
 use crate::proto::v3lockpb::LockRequest;
 use crate::raft::NodeId;
+use crate::rpc::limits::TURN_COST;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 
@@ -288,4 +290,21 @@ fn leader_deletes_all_keys_although_the_first_deletions_time_out() {
         flood.fixture.turn();
     }
     flood.expect_turns_until(|it| keys(&it.fixture) == 1);
+}
+
+#[test]
+fn free_lock_does_not_wait_for_long_searches() {
+    let mut flood = Flood::new(2);
+    flood.fill(20_000, 1);
+    flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 1_000 });
+    let leader = LeaderRequest { name: "key".into() };
+    (0..300).for_each(|_| flood.call(1, "/v3electionpb.Election/Leader", &leader));
+    (0..20).for_each(|_| flood.turn());
+    flood.call(0, LOCK, &LockRequest { name: "l".into(), lease: 1 });
+    for _ in 0..3 {
+        // Reads have used up the turn before it begins.
+        flood.fixture.server.core.scheduler.charge(TURN_COST);
+        flood.turn();
+    }
+    assert!(flood.open.iter().all(|it| it.0 == 1) && flood.open.len() > 250);
 }

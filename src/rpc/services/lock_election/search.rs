@@ -22,6 +22,8 @@ const AT_ONCE_STEPS: usize = 3;
 /// The size in bytes of each batch of keys that is read when scanning the keys of a lock or election. A batch holds a
 /// few hundred keys.
 const STEP_BYTES: usize = 32 << 10;
+/// The size of the first batches when the turn has no room. A lock with a few keys then does not wait for long searches.
+const SHORT_STEP_BYTES: usize = 64;
 
 /// The key that a search looks for among all keys of one lock or election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,15 +129,14 @@ impl Core {
                 with_lock_call(connections, caller, |call| call.access = Some(access));
             }
         }
-        if self.has_room(Class::Scan) {
-            let (mut search, mut done) = (self.search(wanted, &prefix), Ok(false));
-            self.measure(|core| {
-                let mut steps = (0..AT_ONCE_STEPS).map(|_| search.step(core));
-                done = steps.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false));
-            });
-            if self.end_search(connections, caller, search, done).is_none() {
-                return;
-            }
+        let step_bytes = if self.has_room(Class::Scan) { STEP_BYTES } else { SHORT_STEP_BYTES };
+        let (mut search, mut done) = (self.search(wanted, &prefix, step_bytes), Ok(false));
+        self.measure(|core| {
+            let mut steps = (0..AT_ONCE_STEPS).map(|_| search.step(core));
+            done = steps.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false));
+        });
+        if self.end_search(connections, caller, search, done).is_none() {
+            return;
         }
         // The partial search is dropped, so that a waiting call pins no read view.
         let deadline_ms = self.now_ms + limits::STALL_TIMEOUT_MS;
@@ -170,12 +171,12 @@ impl Core {
         None
     }
 
-    fn search(&mut self, wanted: Wanted, prefix: &Bytes) -> Search {
+    fn search(&mut self, wanted: Wanted, prefix: &Bytes, step_bytes: usize) -> Search {
         let applier = &mut self.node.applier;
         let request = RangeRequest { keys_only: true, ..below(prefix) };
         Search {
             wanted,
-            stream: RangeStream::new(request, STEP_BYTES),
+            stream: RangeStream::new(request, step_bytes),
             read_view: applier.store.read_view(),
             revisions: applier.mvcc.revisions(),
             found: None,
@@ -192,7 +193,7 @@ impl Core {
         // Dropping the search of an ended call releases its read view.
         let call = with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
         let Some((wanted, prefix)) = call else { return };
-        let mut search = search.unwrap_or_else(|| self.search(wanted, &prefix));
+        let mut search = search.unwrap_or_else(|| self.search(wanted, &prefix, STEP_BYTES));
         let done = search.step(self);
         let rest = self.end_search(connections, caller, search, done);
         self.locks.searches.current = rest.map(|search| (caller, search));
