@@ -218,12 +218,12 @@ fn time_to_resume_lasts_while_watchers_resume_or_logins_wait() {
 fn login_passes_those_of_the_watch_streams_that_auth_enable_has_ended() {
     let mut world = World::new();
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
-    world.token.clear();
-    (0..100).for_each(|_| _ = world.watch(&["a"]));
+    let streams = Vec::from_iter((0..100).map(|_| world.user.open(&mut world.fixture, WATCH, &[])));
+    streams.iter().for_each(|stream| world.watch_on(*stream, &["a"]));
     world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    assert!(streams.iter().all(|it| world.user.status(*it).0 == Some("14")));
     let mut peer = world.fixture.connect();
     let mut watchers = std::mem::replace(&mut world.user, world.fixture.connect());
-    [peer.id, watchers.id].iter().for_each(|id| world.fixture.endpoint().addressed(*id, "host:1"));
     world.queue_logins(&mut watchers, &["u"; 50]);
     let stream = world.queue_logins(&mut peer, &["u"])[0];
     world.queue_logins(&mut watchers, &["u"; 50]);
