@@ -76,7 +76,7 @@ pub enum AfterApply {
     Members,
     /// Respond with the member list and the new member, which has this ID.
     MemberAdded(u64),
-    /// Respond to the Authenticate call with a token, but only if the auth revision has not changed since the password
+    /// Respond to the Authenticate call with a token, but only if the user still has the password that
     /// was checked.
     LoggedIn(Box<Login>),
     /// Respond to the Downgrade call with the current cluster version.
