@@ -268,9 +268,8 @@ impl Core {
         let has_watchers = matches!(connection.calls.get(&stream), Some(Call::Watch(it)) if !it.watchers.is_empty());
         let is_needed = match self.identity(credentials) {
             Ok(Some(who)) => who.revision < self.auth_revision(),
-            // Without watchers, the stream may be from after `auth enable`, and its client has no password then.
-            Ok(None) => has_watchers,
-            Err(_) => true,
+            // Without watchers, the stream may never have had a good token. It gets etcd's refusal.
+            Ok(None) | Err(_) => has_watchers,
         };
         // A client that cannot log in gets no watchers, so it does not extend the time.
         if is_needed && has_watchers {

@@ -166,13 +166,16 @@ fn watcher_that_resumes_with_an_outdated_token_is_told_to_log_in_for_a_minute() 
             true => world.log_in_with_jwt(),
             false => world.token = world.fixture.log_in("u", "u"),
         }
-        assert_eq!(world.create_on_new_stream(1), Outcome::Created);
+        let stream = world.open(WATCH);
+        assert_eq!(world.create(stream, 1), Outcome::Created);
         let (name, password) = ("u".to_owned(), "u".to_owned());
         let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
         world.ok("Auth/UserChangePassword", &change);
         assert_eq!(world.create_on_new_stream(0), Outcome::Refused);
+        assert_eq!(world.create(stream, 1), Outcome::LoginNeeded);
         world.pass(50_000);
-        assert_eq!(world.create_on_new_stream(1), Outcome::LoginNeeded);
+        let first = if has_jwt { Outcome::LoginNeeded } else { Outcome::Refused };
+        assert_eq!(world.create_on_new_stream(1), first);
         world.pass(10_000);
         assert_eq!(world.create_on_new_stream(1), Outcome::Refused);
     }
