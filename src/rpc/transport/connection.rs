@@ -299,7 +299,7 @@ pub struct Connection {
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
     pub(crate) key_bytes: usize,
-    /// The number of its watch streams that were told to log in, less its logins since then.
+    /// The number of logins that are expected for watch streams which `auth enable` has ended.
     pub(crate) forced_logins: u32,
     /// The second of the last lease grant, and the number of grants in it.
     pub(super) grants: (u64, u32),

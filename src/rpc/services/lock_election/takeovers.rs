@@ -17,7 +17,7 @@ use crate::proto::etcdserverpb::{Compare, RequestOp};
 /// The numbers of two fields of a `TxnRequest`.
 const COMPARE_FIELD: u32 = 1;
 const FAILURE_FIELD: u32 = 3;
-/// Chosen to exceed the open proposals of three members. It takes about 1 MiB.
+/// Chosen to exceed the open proposals of three members. They take less than 2 MiB.
 const TAKEOVERS_MAX: usize = 32_000;
 /// The index of a transaction that this member has proposed, and not yet seen in the log.
 pub const PROPOSED: u64 = u64::MAX;

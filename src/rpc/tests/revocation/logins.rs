@@ -8,12 +8,7 @@ fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again()
     world.log_in_with_jwt();
     let stream = world.watch(&["a"]);
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
-    let (name, password) = ("u".to_owned(), "other".to_owned());
-    world.ok("Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.clone() });
-    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
-    world.ok("Auth/UserAdd", &add);
-    let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
-    world.ok("Auth/UserGrantRole", &role);
+    world.replace_user();
     world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
     put_behind(&mut world, &["a"]);
     assert_eq!(world.watched(stream), [vec![], vec![0]]);
