@@ -79,7 +79,7 @@ use crate::apply::{FOUNDING_INDEX, Notice};
 use crate::h2;
 use crate::lease::LeaseId;
 use crate::node::io::{Done, Io, Now, Queue, Work};
-use crate::node::{ExtraMessage, Node, Output, PeerMessage, StopReason};
+use crate::node::{ExtraMessage, Node, Output, PeerMessage, Refusal, StopReason};
 use crate::raft::NodeId;
 use crate::store::Corruption;
 use encode::Header;
@@ -348,6 +348,7 @@ impl Server {
         core.now_ms = now_ms;
         core.abandon_proposals(&mut self.connections);
         core.run_waiting_writes(&mut self.connections);
+        core.find_takeovers();
         core.request_read_index();
         core.node.begin_turn(now_ms, &mut core.messages);
         core.node.unapplied()
@@ -532,6 +533,13 @@ impl Server {
     pub fn receive_peer(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         let extra = ExtraMessage::unwrap(&message);
         let core = &mut self.core;
+        if let PeerMessage::Propose { id, attempt, ref entry, .. } = message
+            && core.may_follow_takeover(entry)
+        {
+            // The member repeats the deletion with a later index, unless it finds the takeover by then.
+            let refusal = Refusal::TooManyRequests;
+            return core.messages.push((from, PeerMessage::Refused { id, attempt, refusal }));
+        }
         core.node.receive(from, message, now_ms);
         match extra {
             Some(ExtraMessage::Renew { context, lease, user }) => {
@@ -658,8 +666,9 @@ impl Core {
             Notice::StateReplaced => {
                 // A snapshot has replaced the store. Whatever is in the middle of reading the old one must end or start
                 // again.
-                self.watch.hub.replaced(self.node.applier.mvcc.current_revision());
-                self.locks.cleanups.drop_all();
+                let revision = self.node.applier.mvcc.current_revision();
+                self.watch.hub.replaced(revision);
+                self.locks.cleanups.note_snapshot(self.node.applier.applied_index(), revision);
                 self.end_backups(connections);
                 self.end_scans(connections);
                 self.end_large_responses(connections);

@@ -175,9 +175,11 @@ impl Client {
             None => client.is_slow = client.random.permille(params.slow_watchers),
             Some(nth) => {
                 client.role = match nth {
-                    _ if nth < params.lockers => Role::Contender(Contender::new(LOCK)),
+                    _ if nth < params.lockers => {
+                        Role::Contender(Contender::new(LOCK, params.has_mutexes))
+                    }
                     _ if nth < params.lockers + params.candidates => {
-                        Role::Contender(Contender::new(ELECTION))
+                        Role::Contender(Contender::new(ELECTION, false))
                     }
                     _ => Role::Observer(None),
                 };

@@ -1,10 +1,14 @@
 //! Clients of the Lock and Election services. A contender keeps one lease alive, and reuses it when it retries on
-//! another member. An observer asks for the current leader.
+//! another member. Some retry with the transaction of etcd's client-side mutex. An observer asks for the current leader.
 
 use bytes::Bytes;
 use prost::Message;
 use ringd::client::Method;
-use ringd::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use ringd::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use ringd::proto::etcdserverpb::request_op::Request;
+use ringd::proto::etcdserverpb::{
+    Compare, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use ringd::proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
@@ -36,6 +40,8 @@ pub enum Step {
     Revoke,
     /// A Lock or Campaign call. The field is the key that the call will own; its create revision is not known yet.
     Acquire(LeaderKey),
+    /// The transaction of the client-side mutex. It creates this key if that is missing, and holds the lock if it is the oldest.
+    TryLock(LeaderKey),
     Proclaim(LeaderKey, Bytes),
     /// An Unlock or Resign call. The field is the key to release.
     Release(LeaderKey),
@@ -58,18 +64,24 @@ pub struct Contender {
     /// The lock or election key that this client owns. It is kept until the server confirms the Unlock or Resign.
     key: Option<LeaderKey>,
     is_releasing: bool,
+    /// Whether it may follow a Lock call without success by a [`Step::TryLock`].
+    has_mutex: bool,
+    /// Whether its last call was a Lock call.
+    has_asked: bool,
     /// Simulated time at which this client last acquired the lock or won the election.
     pub acquired_us: u64,
 }
 
 impl Contender {
-    pub fn new(name: &'static str) -> Contender {
-        Contender { name, lease: None, key: None, is_releasing: false, acquired_us: 0 }
+    pub fn new(name: &'static str, has_mutex: bool) -> Contender {
+        let (lease, key, is_releasing, has_asked) = (None, None, false, false);
+        Contender { name, lease, key, is_releasing, has_mutex, has_asked, acquired_us: 0 }
     }
 
     /// Generates the next call of this Lock or Election client. `unique` serves as a new lease ID or as a proclaimed
     /// value, and must be different for every call.
     pub fn next(&mut self, conduct: Conduct, unique: i64, random: &mut Random) -> Call {
+        let has_asked = std::mem::take(&mut self.has_asked);
         if conduct == Conduct::Careless
             && let Some(id) = self.lease.filter(|_| random.one_in(30))
         {
@@ -82,7 +94,13 @@ impl Contender {
             let request = LeaseGrantRequest { id: unique, ttl: random.between(3, 6) as i64 };
             return call(Step::Grant(unique), Method::LeaseGrant.path(), &request);
         };
-        let Some(key) = self.key.clone() else { return self.acquire(lease, random) };
+        let Some(key) = self.key.clone() else {
+            if self.has_mutex && has_asked {
+                return try_lock(self.own_key(lease));
+            }
+            self.has_asked = true;
+            return self.acquire(lease, random);
+        };
         if self.name == LOCK {
             let request = UnlockRequest { key: key.key.clone() };
             return call(Step::Release(key), UNLOCK_PATH, &request);
@@ -100,10 +118,13 @@ impl Contender {
         call(Step::Release(key), RESIGN_PATH, &ResignRequest { leader })
     }
 
-    fn acquire(&self, lease: i64, random: &mut Random) -> Call {
-        let name = Bytes::from_static(self.name.as_bytes());
+    fn own_key(&self, lease: i64) -> LeaderKey {
         let key = format!("{}/{lease:x}", self.name).into();
-        let step = Step::Acquire(LeaderKey { name: name.clone(), key, rev: 0, lease });
+        LeaderKey { name: self.name.into(), key, rev: 0, lease }
+    }
+
+    fn acquire(&self, lease: i64, random: &mut Random) -> Call {
+        let (name, step) = (self.name.into(), Step::Acquire(self.own_key(lease)));
         if self.name == LOCK {
             return call(step, LOCK_PATH, &LockRequest { name, lease });
         }
@@ -137,6 +158,23 @@ pub struct Call {
 
 fn call(step: Step, method: &'static str, request: &impl Message) -> Call {
     Call { step, method, request: request.encode_to_vec() }
+}
+
+fn try_lock(own: LeaderKey) -> Call {
+    let (key, op) = (|| own.key.clone(), |request| vec![RequestOp { request: Some(request) }]);
+    let is_missing = Compare {
+        key: key(),
+        target: CompareTarget::Create as i32,
+        target_union: Some(TargetUnion::CreateRevision(0)),
+        ..Compare::default()
+    };
+    let put = PutRequest { key: key(), lease: own.lease, ..PutRequest::default() };
+    let txn = TxnRequest {
+        compare: vec![is_missing],
+        success: op(Request::RequestPut(put)),
+        failure: op(Request::RequestRange(RangeRequest { key: key(), ..RangeRequest::default() })),
+    };
+    call(Step::TryLock(own), Method::Txn.path(), &txn)
 }
 
 pub fn ask_for_leader() -> Call {

@@ -134,6 +134,11 @@ impl World {
                 self.completed(call, answer);
                 return Ok(());
             }
+            Step::TryLock(own) => {
+                let result = answer.as_ref().map(|(revision, _)| *revision).map_err(|it| *it);
+                self.completed(call, answer);
+                return self.tried_lock(number, own, result, is_awaited);
+            }
             Step::Leader => {
                 self.count("leaders of elections read");
                 return check_leader(
@@ -189,6 +194,32 @@ impl World {
             }
             (_, Err(Refused::NoSpace)) => {}
             _ => return wrong(),
+        }
+        self.check_claims()
+    }
+
+    /// Notes that the client-side mutex holds the lock if `own` was the oldest key at the revision in `result`.
+    fn tried_lock(
+        &mut self,
+        number: u64,
+        own: &LeaderKey,
+        result: Result<i64, Refused>,
+        is_awaited: bool,
+    ) -> Check {
+        if result == Err(Refused::LeaseNotFound) {
+            self.contender(number).lose_lease(own.lease);
+        }
+        if let Ok(revision) = result
+            && let Some(kv) = holder(&self.committed_history.model, &own.name, revision)
+            && kv.key == own.key
+        {
+            self.claims.push(Claim { key: kv.key, revision });
+            self.count("locks acquired by a mutex");
+            if is_awaited {
+                let (own, now_us) =
+                    (LeaderKey { rev: kv.create_revision, ..own.clone() }, self.now_us);
+                self.contender(number).acquired(own, now_us);
+            }
         }
         self.check_claims()
     }

@@ -147,6 +147,8 @@ pub struct Params {
     pub retries: u64,
     /// Number of additional clients that compete for one lock of etcd's Lock service.
     pub lockers: u64,
+    /// Whether those retry with the mutex of etcd's client library.
+    pub has_mutexes: bool,
     /// Number of additional clients that campaign in one election of etcd's Election service.
     pub candidates: u64,
     /// Number of additional clients that follow an election with the Election service's Observe call.
@@ -263,6 +265,7 @@ impl Params {
             deadlines: maybe(calls, 1_000),
             retries: maybe(calls, 1_000),
             lockers: calls.pick(&[0, 0, 0, 0, 2, 3]),
+            has_mutexes: false,
             candidates,
             observers: calls.below(candidates + 1),
             large_from_us: calls.one_in(20).then(|| calls.below(faulty_us / 2 + 1)),

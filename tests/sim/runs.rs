@@ -312,6 +312,24 @@ fn restored_founder_knows_its_store_after_early_damage() {
     run(120_023_561);
 }
 
+/// Clients give up Lock calls, and take their keys over through any member.
+#[test]
+fn member_never_deletes_a_key_with_which_a_mutex_holds_the_lock() {
+    let acquired = seeds(20).map(|seed| {
+        let params = Params {
+            members: 3,
+            older: 0,
+            lockers: 3,
+            has_mutexes: true,
+            hasty: 500,
+            disaster: None,
+            ..Params::of(seed, 15_000_000)
+        };
+        run_with(seed, params).counts.get("locks acquired by a mutex").copied().unwrap_or_default()
+    });
+    assert!(acquired.sum::<u64>() > 0);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

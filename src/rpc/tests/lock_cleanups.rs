@@ -13,7 +13,7 @@ use crate::node::{Node, PeerMessage, Refusal};
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    AuthRoleAddRequest, Compare, LeaseGrantRequest, RangeRequest, TxnRequest,
+    AuthRoleAddRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, TxnRequest,
 };
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::proto::v3lockpb::LockRequest;
@@ -277,6 +277,47 @@ fn key_stays_if_its_takeover_is_not_yet_or_no_longer_in_the_unapplied_log_of_a_f
         cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
         trio.pass(500);
         assert!(has_key(&trio.members[at], "l/2"));
+    }
+}
+
+#[test]
+fn leader_refuses_a_deletion_that_follows_a_takeover_through_another_member() {
+    // A leader searches its log only once it has seen a call or a deletion.
+    for (is_searching, is_taken) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut trio, waiter) = wait_at_follower();
+        let Trio { leader, follower, .. } = trio;
+        if is_searching {
+            let lock = LockRequest { name: "other".into(), lease: 1 };
+            trio.clients[leader].call(&mut trio.members[leader], LOCK, &lock);
+            trio.pass(200);
+        }
+        trio.lags = true;
+        trio.ok(leader, "KV/Txn", "", &claim(if is_taken { "l/2" } else { "l/1" }, false));
+        cancel(&mut trio.clients[follower], &mut trio.members[follower], waiter);
+        trio.pass(500);
+        // The takeover of another key delays nothing.
+        assert_eq!(has_key(&trio.members[leader], "l/2"), is_taken || !is_searching);
+        trio.lags = false;
+        trio.pass(1_000);
+        assert_eq!(has_key(&trio.members[leader], "l/2"), is_taken);
+        assert!(trio.members[follower].server.core.locks.cleanups.is_empty());
+    }
+}
+
+#[test]
+fn key_that_is_older_than_a_snapshot_is_deleted_only_if_it_does_not_hold_the_lock() {
+    for is_first in [false, true] {
+        let mut flood = Flood::new(3);
+        let calls = contend(&mut flood, "l", 2);
+        let server = &mut flood.fixture.server;
+        server.core.notice(&mut server.connections, &Notice::StateReplaced);
+        if is_first {
+            let unlock = DeleteRangeRequest { key: "l/1".into(), ..Default::default() };
+            flood.call(0, "/etcdserverpb.KV/DeleteRange", &unlock);
+        }
+        cancel_all(&mut flood, calls);
+        flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
+        assert_eq!(["l/1", "l/2"].map(|it| has_key(&flood.fixture, it)), [!is_first, is_first]);
     }
 }
 

@@ -5,13 +5,14 @@
 //!
 //! A later Lock or Campaign call rewrites the key, which disables the deletion. etcd's client library takes such a key over without
 //! a write. So a deletion is dropped once this member has seen that client's transaction, or this member may have missed it.
+//! The leader refuses a deletion that could follow such a transaction in the log.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::takeovers::{PROPOSED, Takeovers, claimed_key};
+use super::takeovers::{Takeovers, claimed_key, mark_searched, searched_deletion};
 use crate::apply::ApplyError;
 use crate::apply::envelope::{self, Cause, Kind};
 use crate::auth::AuthError;
@@ -56,10 +57,12 @@ pub struct Cleanups {
     memory: Share,
     /// The mod revision of each key whose deletion is still wanted.
     wanted: BTreeMap<Bytes, i64>,
-    /// `None` before the first Lock or Campaign call, so that other programs do not pay for the search.
+    /// `None` before the first Lock or Campaign call, or forwarded deletion, so that other programs do not pay for the search.
     takeovers: Option<Takeovers>,
     /// The last entry that was searched for takeovers, and the term at that time.
     searched: Option<(Term, LogIndex)>,
+    /// The revision of the last snapshot that was installed. A key that was written by then may have been taken over unseen.
+    snapshot_revision: i64,
 }
 
 #[derive(Default)]
@@ -110,6 +113,7 @@ impl Cleanups {
             wanted: BTreeMap::new(),
             takeovers: None,
             searched: None,
+            snapshot_revision: 0,
         }
     }
 
@@ -123,8 +127,15 @@ impl Cleanups {
         paused.map(|it| it.next_ms).min().unwrap_or(u64::MAX)
     }
 
+    /// Notes that a snapshot has replaced the entries up to `index`. Its state has this `revision`.
+    pub fn note_snapshot(&mut self, index: u64, revision: i64) {
+        self.drop_all();
+        self.takeovers.iter_mut().for_each(|it| it.skip(index));
+        self.snapshot_revision = revision;
+    }
+
     /// Drops all deletions, because this member may have missed a takeover. Their keys end with their leases.
-    pub fn drop_all(&mut self) {
+    fn drop_all(&mut self) {
         self.wanted.clear();
     }
 
@@ -143,15 +154,34 @@ impl Cleanups {
 impl Core {
     /// Prepares for the deletion of `key`, which a Lock or Campaign call is about to write.
     pub(super) fn expect_cleanup(&mut self, key: &[u8]) {
-        let takeovers = self.locks.cleanups.takeovers.get_or_insert_default();
-        takeovers.end(key, self.node.applier.applied_index());
+        let applied = self.node.applier.applied_index();
+        self.takeovers().end(key, applied);
+    }
+
+    /// The first call of this begins the search for takeovers.
+    fn takeovers(&mut self) -> &mut Takeovers {
+        let raft = self.node.raft();
+        let new = || Takeovers::new(raft.applied_index().max(raft.start_index()).0);
+        self.locks.cleanups.takeovers.get_or_insert_with(new)
+    }
+
+    /// Whether a forwarded `entry` is a deletion that could follow a takeover of which its member did not know.
+    #[inline]
+    pub(crate) fn may_follow_takeover(&mut self, entry: &[u8]) -> bool {
+        let deletion = envelope::txn_of(entry).and_then(searched_deletion);
+        let Some((key, searched)) = deletion.filter(|_| self.node.raft().is_leader()) else {
+            return false;
+        };
+        self.takeovers();
+        self.find_takeovers();
+        self.takeovers().may_have_after(&key, searched)
     }
 
     /// Notes a transaction that this member proposes. A follower's log has it only later.
     #[inline]
     pub(crate) fn note_proposed_txn(&mut self, txn: &[u8]) {
         if self.locks.cleanups.takeovers.is_some() {
-            self.drop_cleanups(claimed_key(txn).map(|key| (key, PROPOSED)));
+            self.drop_cleanups(claimed_key(txn).map(|key| (key, None)));
         }
     }
 
@@ -166,12 +196,13 @@ impl Core {
         let last =
             searched.replace((raft.term(), raft.last_index())).filter(|it| it.0 == raft.term());
         let new = raft.unapplied_after(last.map_or(0, |it| it.1.0));
-        let claim = |it: &Entry| Some((claimed_key(envelope::txn_of(&it.data)?)?, it.index.0));
+        let claim =
+            |it: &Entry| Some((claimed_key(envelope::txn_of(&it.data)?)?, Some(it.index.0)));
         self.drop_cleanups(Vec::from_iter(new.filter_map(claim)));
     }
 
-    /// Drops the present and the later deletions of keys that were taken over, each at a log index.
-    fn drop_cleanups(&mut self, keys: impl IntoIterator<Item = (Bytes, u64)>) {
+    /// Drops the present and the later deletions of keys that were taken over, each at a log index unless it is only proposed.
+    fn drop_cleanups(&mut self, keys: impl IntoIterator<Item = (Bytes, Option<u64>)>) {
         let Cleanups { takeovers: Some(takeovers), wanted, queues, .. } = &mut self.locks.cleanups
         else {
             return;
@@ -284,7 +315,13 @@ impl Core {
     }
 
     fn propose_cleanup(&mut self, cleanup: &Cleanup) -> Result<u64, ProposeError> {
-        let txn = cleanup.transaction().encode_to_vec();
+        let mut txn = Vec::new();
+        // A deletion that is attempted only once must not be refused.
+        if !self.node.has_older_members() {
+            mark_searched(self.node.applier.applied_index(), &mut txn);
+        }
+        let may_be_taken = cleanup.written <= self.locks.cleanups.snapshot_revision;
+        cleanup.transaction(may_be_taken).encode(&mut txn).expect("a vector grows");
         // Propose as root, because the caller may have lost its permissions meanwhile.
         let root = self.node.applier.auth.root();
         self.node.propose_because(root.as_ref(), Kind::Txn as u32, &txn, Some(Cause::WaitEnded))

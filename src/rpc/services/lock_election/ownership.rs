@@ -21,12 +21,12 @@ use bytes::Bytes;
 use super::cleanups::Cleanup;
 use super::{
     Goal, LockCall, NOT_ELECTION_LEADER, SESSION_EXPIRED, Step, created_at, first_kv, range,
-    resignation, with_lock_call,
+    resignation, search, with_lock_call,
 };
 use crate::apply::Reply;
 use crate::apply::envelope::Kind;
 use crate::mutants::{self, Mutant};
-use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op,
 };
@@ -242,7 +242,7 @@ impl Core {
         let applier = &self.node.applier;
         let mut kvs = Vec::new();
         let found = applier.mvcc.range(applier.store.view(), &request, &mut kvs);
-        let found = found.and_then(|_| super::search::decode(kvs));
+        let found = found.and_then(|_| search::decode(kvs));
         Ok(found.map_err(|error| self.read_error(error))?.kvs.into_iter().next())
     }
 
@@ -284,8 +284,21 @@ impl Core {
 }
 
 impl Cleanup {
-    pub(super) fn transaction(&self) -> TxnRequest {
+    /// If the key `may_be_taken` over, it is deleted only while an older key exists, because it holds the lock otherwise.
+    pub(super) fn transaction(&self, may_be_taken: bool) -> TxnRequest {
         let mut txn = resignation(&self.key, self.created);
+        if may_be_taken && let Some(slash) = self.key.iter().rposition(|it| *it == b'/') {
+            let all = search::below(&self.key.slice(..=slash));
+            let is_oldest = Compare {
+                result: CompareResult::Greater as i32,
+                range_end: all.range_end,
+                ..created_at(&all.key, self.created - 1)
+            };
+            let nested =
+                TxnRequest { compare: vec![is_oldest], success: vec![], failure: txn.success };
+            txn.success =
+                vec![RequestOp { request: Some(request_op::Request::RequestTxn(nested)) }];
+        }
         if !mutants::is_on(Mutant::CleanupUndoesAcquisition) {
             txn.compare.push(Compare {
                 target: CompareTarget::Mod as i32,

@@ -1,13 +1,15 @@
 //! Remembers the keys that the mutex or the election of etcd's client library has recently asked for.
 //!
 //! They take the key of a failed Lock or Campaign call over without a write, and then hold the lock with it. That can happen
-//! before the call's own write is applied, and so before the server wants to delete the key.
+//! before the call's own write is applied, and so before the server wants to delete the key. It can also happen while a follower's
+//! deletion is on its way. So a deletion names the last entry that its member has searched, and the leader checks the later ones.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::apply::envelope::field_of;
@@ -17,10 +19,10 @@ use crate::proto::etcdserverpb::{Compare, RequestOp};
 /// The numbers of two fields of a `TxnRequest`.
 const COMPARE_FIELD: u32 = 1;
 const FAILURE_FIELD: u32 = 3;
+/// The first field of a deletion, which etcd does not know.
+const SEARCHED_FIELD: u32 = 2015;
 /// Chosen to exceed the open proposals of three members. They take less than 2 MiB.
 const TAKEOVERS_MAX: usize = 32_000;
-/// The index of a transaction that this member has proposed, and not yet seen in the log.
-pub const PROPOSED: u64 = u64::MAX;
 
 /// Returns the key that a transaction creates if it is missing, as `concurrency.Mutex` and `concurrency.Election` do.
 pub fn claimed_key(txn: &[u8]) -> Option<Bytes> {
@@ -33,36 +35,81 @@ pub fn claimed_key(txn: &[u8]) -> Option<Bytes> {
     }
 }
 
+/// Begins the transaction of a deletion whose member knows of no takeover up to the entry `index`.
+pub fn mark_searched(index: u64, txn: &mut Vec<u8>) {
+    encode_key(SEARCHED_FIELD, WireType::Varint, txn);
+    encode_varint(index, txn);
+}
+
+/// Returns the key and the index of a deletion that begins with [`mark_searched`].
+#[inline]
+pub fn searched_deletion(mut txn: &[u8]) -> Option<(Bytes, u64)> {
+    decode_key(&mut txn).ok().filter(|it| *it == (SEARCHED_FIELD, WireType::Varint))?;
+    let index = decode_varint(&mut txn).ok()?;
+    Some((Compare::decode(field_of(txn, COMPARE_FIELD)?).ok()?.key, index))
+}
+
 #[derive(Default)]
+struct Takeover {
+    /// The log index of the last takeover; 0 if it was only proposed.
+    index: u64,
+    /// Whether this member has proposed a takeover, and not yet seen it in the log.
+    is_proposed: bool,
+    /// Whether a call on this member has begun after it.
+    is_over: bool,
+}
+
 pub struct Takeovers {
-    /// The log index of the last takeover by the hash of its key; 0 once that is over. A collision only leaves a key to its lease.
-    indexes: FxHashMap<u64, u64>,
-    /// The keys of `indexes`, oldest first.
+    /// By the hash of the key. A collision only leaves a key to its lease.
+    by_hash: FxHashMap<u64, Takeover>,
+    /// The keys of `by_hash`, oldest first.
     order: VecDeque<u64>,
+    /// Takeovers up to this index may be missing.
+    unknown: u64,
 }
 
 impl Takeovers {
-    pub fn add(&mut self, key: &[u8], index: u64) {
+    /// The entries after the index `applied` will be searched.
+    pub fn new(applied: u64) -> Takeovers {
+        Takeovers { by_hash: FxHashMap::default(), order: VecDeque::new(), unknown: applied }
+    }
+
+    /// Notes that the entries up to `index` were not searched.
+    pub fn skip(&mut self, index: u64) {
+        self.unknown = self.unknown.max(index);
+    }
+
+    /// Adds a takeover that has this `index` in the log, or that this member has only proposed.
+    pub fn add(&mut self, key: &[u8], index: Option<u64>) {
         let hash = FxBuildHasher.hash_one(key);
-        if self.indexes.insert(hash, index).is_none() {
+        let last = self.by_hash.entry(hash).or_insert_with(|| {
             self.order.push_back(hash);
-        }
+            Takeover::default()
+        });
+        let is_proposed = index.is_none();
+        *last = Takeover { index: index.unwrap_or(last.index), is_proposed, is_over: false };
         if self.order.len() > TAKEOVERS_MAX
-            && let Some(oldest) = self.order.pop_front()
+            && let Some(oldest) = self.order.pop_front().and_then(|it| self.by_hash.remove(&it))
         {
-            self.indexes.remove(&oldest);
+            self.skip(oldest.index);
         }
     }
 
+    /// Whether `key` was taken over since the last call for it began on this member.
     pub fn has(&self, key: &[u8]) -> bool {
-        self.indexes.get(&FxBuildHasher.hash_one(key)).is_some_and(|index| *index > 0)
+        self.by_hash.get(&FxBuildHasher.hash_one(key)).is_some_and(|it| !it.is_over)
     }
 
-    /// Forgets a takeover of `key` up to the index `applied`, because a new call begins after it.
+    /// Whether an entry after `index` may have taken `key` over.
+    pub fn may_have_after(&self, key: &[u8], index: u64) -> bool {
+        let last = self.by_hash.get(&FxBuildHasher.hash_one(key));
+        index < last.map_or(0, |it| it.index).max(self.unknown)
+    }
+
+    /// Ends a takeover of `key` up to the index `applied`, because a new call begins after it.
     pub fn end(&mut self, key: &[u8], applied: u64) {
-        let index = self.indexes.get_mut(&FxBuildHasher.hash_one(key));
-        if let Some(index) = index.filter(|it| **it <= applied) {
-            *index = 0;
+        if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key)) {
+            last.is_over |= !last.is_proposed && last.index <= applied;
         }
     }
 }
@@ -72,9 +119,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_oldest_takeovers_are_forgotten() {
-        let mut takeovers = Takeovers::default();
-        (0..=TAKEOVERS_MAX).for_each(|it| takeovers.add(&it.to_be_bytes(), 1));
-        assert_eq!([0_usize, 1].map(|it| takeovers.has(&it.to_be_bytes())), [false, true]);
+    fn only_the_oldest_takeovers_are_forgotten_and_their_entries_count_as_unknown() {
+        let mut takeovers = Takeovers::new(0);
+        (1..=TAKEOVERS_MAX as u64 + 1).for_each(|it| takeovers.add(&it.to_be_bytes(), Some(it)));
+        assert_eq!([1_u64, 2].map(|it| takeovers.has(&it.to_be_bytes())), [false, true]);
+        assert_eq!([0, 1].map(|it| takeovers.may_have_after(b"any", it)), [true, false]);
+    }
+
+    #[test]
+    fn new_call_hides_no_takeover_from_the_check_of_another_members_deletion() {
+        let mut takeovers = Takeovers::new(0);
+        takeovers.add(b"key", Some(5));
+        takeovers.end(b"key", 5);
+        assert!(!takeovers.has(b"key"));
+        takeovers.add(b"key", None);
+        assert_eq!([4, 5].map(|it| takeovers.may_have_after(b"key", it)), [true, false]);
     }
 }
