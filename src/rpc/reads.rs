@@ -29,6 +29,8 @@ pub enum Read {
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
     LockOrElection(Caller),
+    /// A search among the keys of a lock or election. It needs no read index, and only waits in the scheduler.
+    LockSearch(Caller),
     Downgrade(Caller, Downgrade),
     /// An HTTP health check that needs a linearizable read. The `u64` is its deadline in milliseconds.
     Http(ConnId, StreamId, http::Request, u64),
@@ -46,6 +48,7 @@ impl Read {
             | Read::Alarms(caller, _)
             | Read::Downgrade(caller, _)
             | Read::LockOrElection(caller)
+            | Read::LockSearch(caller)
             | Read::RangeStream(caller)
             | Read::Login(caller, _) => Some(*caller),
             Read::Http(..) => None,
@@ -259,6 +262,7 @@ impl Core {
                 return self.downgrade_now(connections, caller, asked);
             }
             Read::LockOrElection(caller) => return self.lock_read_ready(connections, caller),
+            Read::LockSearch(caller) => return self.search_lock_keys(connections, caller),
             Read::RangeStream(caller) => {
                 return self.start_range_stream(connections, caller);
             }

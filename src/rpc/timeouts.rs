@@ -130,6 +130,11 @@ impl Core {
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         Caller { deadline_ms, is_clients_deadline: false, ..caller }
     }
+
+    /// Like [`Core::caller_for_step`], for a step that may wait in the scheduler. That limits its wait from now on.
+    pub(crate) fn caller_for_job(&self, caller: Caller) -> Caller {
+        Caller { since_ms: self.now_ms, ..self.caller_for_step(caller) }
+    }
 }
 
 impl Server {

@@ -12,6 +12,7 @@ use crate::rpc::limits;
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest, txn_of};
+use crate::rpc::services::lock_election::LockWrite;
 use crate::rpc::transport::connection::Caller;
 
 /// A transaction with more compares and operations than this is not cheap.
@@ -89,6 +90,8 @@ impl Class {
             Read::Txn(_, txn) => is_cheap(txn),
             Read::LeaseKeys(_, request, _) => !request.keys,
             Read::RangeStream(_) => false,
+            // A long search goes on as a task.
+            Read::LockOrElection(_) | Read::LockSearch(_) => true,
             _ => return None,
         };
         Some(if is_cheap { Class::Read } else { Class::Scan })
@@ -141,6 +144,8 @@ pub enum Work {
     Call(Bytes, Option<DecodedRequest>),
     /// A read of the applied state.
     Read(Read),
+    /// A write of a lock or election call that has begun, and the size of its entry.
+    LockWrite(LockWrite, usize),
 }
 
 pub struct Job {
@@ -154,6 +159,11 @@ impl Job {
     /// The size of its message, if the job has one.
     pub fn message_bytes(&self) -> usize {
         if let Work::Call(message, _) = &self.work { message.len() } else { 0 }
+    }
+
+    /// The size of its entry, if it is a write.
+    pub fn entry_bytes(&self) -> usize {
+        if let Work::LockWrite(_, bytes) = self.work { bytes } else { self.message_bytes() }
     }
 
     /// The message of a long transaction that is not validated yet.
@@ -178,6 +188,9 @@ impl Job {
     /// Copies the request, because a slice would keep the whole receive buffer alive.
     fn new(class: Class, caller: Caller, work: Work, mut copy: impl FnMut(&[u8]) -> Bytes) -> Job {
         let (bytes, work) = match work {
+            Work::LockWrite(write, entry_bytes) => {
+                (write.bytes(), Work::LockWrite(write, entry_bytes))
+            }
             // Its message is copied already, and is counted separately.
             work if class == Class::LargeWrite => (0, work),
             Work::Call(message, decoded) => (message.len(), Work::Call(copy(&message), decoded)),

@@ -15,6 +15,7 @@ pub mod fair_queue;
 pub mod flows;
 pub mod job;
 mod least_cost;
+mod lock_writes;
 mod long_txn;
 mod orphans;
 pub mod status;
@@ -25,11 +26,12 @@ mod write_window;
 
 use bytes::Bytes;
 
+use super::error::{self, RpcError};
 use super::method::{Kind, Method};
 use super::reads::Read;
 use super::services::kv::decode::{DecodedRequest, ValidRequest};
 use super::transport::connection::{Caller, ConnId, Connection, Connections};
-use super::{Core, error, limits};
+use super::{Core, limits};
 use crate::apply::envelope;
 use fair_queue::{FairQueue, Tier, User};
 pub use job::Class;
@@ -146,7 +148,7 @@ impl Scheduler {
             Some(_) => self.blocked.push((user, connection.id, class)),
             None => {
                 let tier = match connection.flows.get(class).first() {
-                    Some(job) if class == Class::LargeWrite => Tier::of_large(job.message_bytes()),
+                    Some(job) if class == Class::LargeWrite => Tier::of_large(job.entry_bytes()),
                     _ => class.tier(self.is_modest(connection, user, class)),
                 };
                 connection.flows.get_mut(class).modest_user =
@@ -427,7 +429,7 @@ impl Core {
             return;
         };
         if !connection.flows.push(class, self.scheduler.memory.job(class, caller, work)) {
-            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+            return self.fail_job(connections, caller, error::TOO_MANY_REQUESTS);
         }
         if connection.flows.get(class).waits_for.is_none() {
             self.identify(connection, caller.stream);
@@ -439,6 +441,14 @@ impl Core {
             connection.flows.get_mut(class).modest_user = None;
             // An equal share among thousands of modest connections is too little for this one.
             self.scheduler.queue(class).make_busy(user, FlowId::Calls(connection.id, class));
+        }
+    }
+
+    fn fail_job(&mut self, connections: &mut Connections, caller: Caller, error: RpcError) {
+        match caller.method {
+            // Its response may have begun.
+            Method::Observe => self.fail(connections, caller.connection, caller.stream, error),
+            _ => self.reply(connections, caller, Err(error)),
         }
     }
 
@@ -561,11 +571,10 @@ impl Core {
                 return (cost, obstacle);
             }
             if class == Class::LargeWrite
-                && let Some(Job { work: Work::Call(message, _), .. }) =
-                    connection.flows.get(class).first()
-                && !self.node.has_room_for(message.len())
+                && let Some(bytes) = connection.flows.get(class).first().map(Job::entry_bytes)
+                && !self.node.has_room_for(bytes)
             {
-                self.scheduler.large_bytes = Some(message.len());
+                self.scheduler.large_bytes = Some(bytes);
                 return (cost, Some(Resource::Log));
             }
             if class == Class::LargeWrite
@@ -594,10 +603,9 @@ impl Core {
         mut caller: Caller,
         work: Work,
     ) -> u64 {
-        let (message, decoded) = match work {
-            Work::Read(read) => return self.measure(|core| core.serve_read(connections, read)),
-            Work::Call(message, decoded) => (message, decoded),
-        };
+        if let Work::Read(read) = work {
+            return self.measure(|core| core.serve_read(connections, read));
+        }
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         if let Some(request) = connection.large.remove(caller.stream) {
             caller = self.after_waiting(caller, request.client_deadline_ms);
@@ -612,7 +620,15 @@ impl Core {
             self.end_late(connections, caller, error::TIMEOUT);
             return limits::CALL_COST;
         }
-        self.start_call(connections, class, caller, message, decoded)
+        match work {
+            Work::Call(message, decoded) => {
+                self.start_call(connections, class, caller, message, decoded)
+            }
+            Work::LockWrite(write, bytes) => {
+                self.start_lock_write(connections, (class, caller), write, bytes)
+            }
+            Work::Read(_) => unreachable!("it was served above"),
+        }
     }
 
     /// Ends the calls that have waited too long. A write has the request timeout, as if it had been proposed.
@@ -641,7 +657,7 @@ impl Core {
                     .is_some_and(|it| it.caller.since_ms + wait_ms <= self.now_ms)
                 && let Some(job) = flows.pop(class)
             {
-                self.reply(connections, job.caller, Err(error.clone()));
+                self.fail_job(connections, job.caller, error.clone());
             }
         }
     }

@@ -347,5 +347,6 @@ fn free_lock_does_not_wait_for_long_searches() {
         flood.fixture.server.core.scheduler.charge(TURN_COST);
         flood.turn();
     }
+    flood.turn();
     assert!(flood.open.iter().all(|it| it.0 == 1) && flood.open.len() > 250);
 }

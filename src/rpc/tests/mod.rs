@@ -23,6 +23,7 @@ mod large;
 mod leaders;
 mod lock_cleanups;
 mod lock_election;
+mod lock_steps;
 mod long_txns;
 mod long_writes;
 mod passing_reads;

@@ -11,12 +11,14 @@ mod cleanups;
 mod ownership;
 mod search;
 mod takeovers;
+mod writes;
 
 pub use search::Searches;
+pub use writes::LockWrite;
 
 use bytes::Bytes;
 
-use super::kv::validate::{self, cost};
+use super::kv::validate::cost;
 use super::watch::Access;
 use crate::apply::envelope::Kind;
 use crate::apply::{ApplyError, Reply};
@@ -43,7 +45,7 @@ use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::backpressure::share::Share;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
-use crate::rpc::unary::{AfterApply, UnaryResult, apply_error};
+use crate::rpc::unary::apply_error;
 use crate::rpc::{Core, limits};
 use cleanups::Cleanups;
 use ownership::{Latest, OwnWrite};
@@ -194,7 +196,8 @@ impl Core {
         if self.node.is_learner() {
             return Err(error::NOT_FOR_LEARNER);
         }
-        let bytes = 4 * message.len();
+        let request_bytes = message.len();
+        let bytes = 4 * request_bytes;
         // A slice would keep the whole receive buffer alive.
         let message = Bytes::copy_from_slice(&message);
         let call = |goal, prefix: Bytes, lease, key| LockCall {
@@ -273,7 +276,7 @@ impl Core {
         }
         if matches!(caller.method, Method::Leader | Method::Observe) {
             // The leader must be read linearizably, or a member that lags could report an old one.
-            self.reads.push(Read::LockOrElection(self.caller_for_step(caller)))?;
+            self.reads.push(Read::LockOrElection(self.caller_for_job(caller)))?;
         } else if lease == 0 {
             // As in etcd, a request without a lease gets a new session.
             let id = (self.node.fresh_id() & i64::MAX as u64) as i64;
@@ -286,101 +289,9 @@ impl Core {
             };
             self.lock_propose(connections, caller, result, Step::Granted, Kind::LeaseGrant, &grant);
         } else {
-            self.lock_propose_write(connections, caller);
+            self.write_first(connections, caller, request_bytes);
         }
         Ok(())
-    }
-
-    /// Proposes the write that a lock or election call needs: creating, updating or deleting its key. If the call needs
-    /// a lease, it has one by now.
-    fn lock_propose_write(&mut self, connections: &mut Connections, caller: Caller) {
-        let request = with_lock_call(connections, caller, |call| {
-            let (value, owner) = match &call.goal {
-                // A call may only wait for the other contenders' keys if it may read them. This count-only range is
-                // cheap, and triggers that permission check.
-                Goal::Lock => {
-                    let others = RangeRequest { count_only: true, ..search::below(&call.prefix) };
-                    (Bytes::new(), Some(range(others)))
-                }
-                Goal::Campaign { value, .. } => (value.clone(), None),
-                Goal::Proclaim { value } => {
-                    return Some((Step::Proclaimed, call.proclamation(value.clone())));
-                }
-                Goal::Resign => {
-                    return Some((Step::Released, resignation(&call.key, call.revision)));
-                }
-                Goal::Unlock | Goal::Leader | Goal::Observe { .. } => return None,
-            };
-            call.key = Bytes::from([&call.prefix, hex(call.lease).as_bytes()].concat());
-            let get =
-                RangeRequest { key: call.key.clone(), keys_only: true, ..RangeRequest::default() };
-            // Include the key in the response, so that it can be cleaned up if the call has ended by then.
-            let named = range(get);
-            // The key exists already if the client has asked before with the same lease. It then keeps its place in
-            // line.
-            let txn = TxnRequest {
-                compare: vec![created_at(&call.key, 0)],
-                success: [call.put(value), named.clone()]
-                    .into_iter()
-                    .chain(owner.clone())
-                    .collect(),
-                failure: [named].into_iter().chain(owner).collect(),
-            };
-            Some((Step::Acquired, txn))
-        });
-        match request {
-            Some(Some((step, txn))) => {
-                if let (Step::Acquired, Some(compare)) = (&step, txn.compare.first()) {
-                    self.expect_cleanup(&compare.key);
-                }
-                let result = self.check_lock_txn(&txn);
-                self.lock_propose(connections, caller, result, step, Kind::Txn, &txn);
-            }
-            // Unlock is a plain delete.
-            Some(None) => {
-                let key = with_lock_call(connections, caller, |call| call.key.clone());
-                let request =
-                    DeleteRangeRequest { key: key.unwrap_or_default(), ..Default::default() };
-                let result = validate::delete_range(&request);
-                let kind = Kind::DeleteRange;
-                self.lock_propose(connections, caller, result, Step::Released, kind, &request);
-            }
-            None => {}
-        }
-    }
-
-    fn check_lock_txn(&mut self, txn: &TxnRequest) -> Result<(), RpcError> {
-        if !self.node.admit(cost::txn(txn)) {
-            return Err(error::NO_SPACE);
-        }
-        validate::txn(txn, self.options.max_txn_ops)
-    }
-
-    fn lock_propose(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        validation: Result<(), RpcError>,
-        step: Step,
-        kind: Kind,
-        request: &impl prost::Message,
-    ) {
-        // A call may wait for its lock indefinitely, but each proposal has the request timeout.
-        let asking = self.caller_for_step(caller);
-        let credentials = &self.credentials(connections, caller);
-        let answer = match validation {
-            Ok(()) => self.propose(
-                credentials,
-                asking,
-                kind,
-                &request.encode_to_vec(),
-                AfterApply::LockOrElection(step),
-            ),
-            Err(error) => error.into(),
-        };
-        if let UnaryResult::Now(result) = answer {
-            self.reply(connections, caller, result);
-        }
     }
 
     /// Continues a lock or election call after one of its proposals was applied, successfully or not. `step` says which
@@ -399,7 +310,7 @@ impl Core {
         let header = self.header(reply.revision);
         let txn = || <TxnResponse as prost::Message>::decode(&reply.body[..]).unwrap_or_default();
         match step {
-            Step::Granted => self.lock_propose_write(connections, caller),
+            Step::Granted => self.write_later(connections, caller, LockWrite::Requested),
             Step::Released => self.reply(connections, caller, Ok(Message::new(&header, b""))),
             Step::Proclaimed if txn().succeeded => {
                 self.keep(reply.revision);
@@ -435,7 +346,7 @@ impl Core {
         };
         // A call that found its key already there must write it before it waits (rule 2 in `ownership`).
         if with_lock_call(connections, caller, |call| call.write.is_made()) == Some(false) {
-            return self.rewrite_lock_key(connections, caller, Some(key));
+            return self.write_later(connections, caller, LockWrite::Rewrite(Some(key)));
         }
         if !self.admits_watched_key(connections, caller, &key) {
             return self.fail_lock_call(connections, caller, error::TOO_MANY_REQUESTS);
@@ -453,7 +364,7 @@ impl Core {
 
     /// Makes a lock or election call wait for a read index. The call continues in `lock_read_ready`.
     fn lock_read_later(&mut self, connections: &mut Connections, caller: Caller) {
-        match self.reads.push(Read::LockOrElection(self.caller_for_step(caller))) {
+        match self.reads.push(Read::LockOrElection(self.caller_for_job(caller))) {
             Ok(()) => {}
             Err(error) if caller.method == Method::Observe => {
                 self.end_observing(connections, caller, Err(error));
@@ -573,7 +484,7 @@ impl Core {
         let known = with_lock_call(connections, caller, |call| (call.caller, call.key.clone()));
         let Some((caller, key)) = known else { return };
         if caller.method != Method::Lock {
-            return self.start_lock_search(connections, caller);
+            return self.search_lock_keys(connections, caller);
         }
         let credentials = &self.credentials(connections, caller);
         if let Err(error) =

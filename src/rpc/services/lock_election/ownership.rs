@@ -20,8 +20,8 @@ use bytes::Bytes;
 
 use super::cleanups::Cleanup;
 use super::{
-    Goal, LockCall, NOT_ELECTION_LEADER, SESSION_EXPIRED, Step, created_at, first_kv, range,
-    resignation, search, with_lock_call,
+    Goal, LockCall, LockWrite, NOT_ELECTION_LEADER, SESSION_EXPIRED, Step, created_at, first_kv,
+    range, resignation, search, with_lock_call,
 };
 use crate::apply::Reply;
 use crate::apply::envelope::Kind;
@@ -173,7 +173,9 @@ impl Core {
             // The key was deleted while the call waited, as when its lease ends.
             (Some((true, _)), false) => self.reply(connections, caller, Err(key_lost(caller))),
             // The cleanup of an earlier call came first.
-            (Some((false, _)), false) => self.lock_propose_write(connections, caller),
+            (Some((false, _)), false) => {
+                self.write_later(connections, caller, LockWrite::Requested)
+            }
         }
     }
 
@@ -196,7 +198,7 @@ impl Core {
                     || own.mod_revision == write.revision
                     || (self.is_kept(&own) && self.has_wanted_value(connections, caller));
                 if !is_safe {
-                    return self.rewrite_lock_key(connections, caller, None);
+                    return self.write_later(connections, caller, LockWrite::Rewrite(None));
                 }
                 self.keep(own.mod_revision);
                 // Before the response, because ending the call runs its cleanup.
@@ -204,7 +206,9 @@ impl Core {
                 self.lock_succeed(connections, caller);
             }
             // The cleanup of an earlier call came first.
-            Ok(_) if !write.is_made() => self.lock_propose_write(connections, caller),
+            Ok(_) if !write.is_made() => {
+                self.write_later(connections, caller, LockWrite::Requested)
+            }
             Ok(_) => self.reply(connections, caller, Err(key_lost(caller))),
             Err(error) => self.reply(connections, caller, Err(error)),
         }

@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
-use crate::rpc::scheduler::Class;
+use crate::rpc::reads::Read;
 use crate::rpc::scheduler::tasks::TaskQueue;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
@@ -22,8 +22,6 @@ const AT_ONCE_STEPS: usize = 3;
 /// The size in bytes of each batch of keys that is read when scanning the keys of a lock or election. A batch holds a
 /// few hundred keys.
 const STEP_BYTES: usize = 32 << 10;
-/// The size of the first batches when the turn has no room. A lock with a few keys then does not wait for long searches.
-const SHORT_STEP_BYTES: usize = 64;
 
 /// The key that a search looks for among all keys of one lock or election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,10 +109,15 @@ impl Core {
     /// Starts scanning the keys of a call's lock or election, to find the waiter just ahead of the call, or the leader.
     /// The call continues in `lock_search_done`.
     pub(super) fn start_lock_search(&mut self, connections: &mut Connections, caller: Caller) {
+        self.schedule_read(connections, Read::LockSearch(self.caller_for_job(caller)));
+    }
+
+    /// Runs the first steps of a search, and queues the rest.
+    pub(crate) fn search_lock_keys(&mut self, connections: &mut Connections, caller: Caller) {
         let begun = with_lock_call(connections, caller, |call| {
-            (call.wanted(), call.prefix.clone(), call.access.is_some())
+            (call.caller, call.wanted(), call.prefix.clone(), call.access.is_some())
         });
-        let Some((wanted, prefix, is_observing)) = begun else { return };
+        let Some((caller, wanted, prefix, is_observing)) = begun else { return };
         // An Observe call outlives its token, so later searches are checked at their end, by the name of its user.
         if !is_observing {
             // The search reads the store directly, so it needs the permission check of a Range.
@@ -129,12 +132,9 @@ impl Core {
                 with_lock_call(connections, caller, |call| call.access = Some(access));
             }
         }
-        let step_bytes = if self.has_room(Class::Scan) { STEP_BYTES } else { SHORT_STEP_BYTES };
-        let (mut search, mut done) = (self.search(wanted, &prefix, step_bytes), Ok(false));
-        self.measure(|core| {
-            let mut steps = (0..AT_ONCE_STEPS).map(|_| search.step(core));
-            done = steps.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false));
-        });
+        let mut search = self.search(wanted, &prefix);
+        let mut steps = (0..AT_ONCE_STEPS).map(|_| search.step(self));
+        let done = steps.find(|it| !matches!(it, Ok(false))).unwrap_or(Ok(false));
         if self.end_search(connections, caller, search, done).is_none() {
             return;
         }
@@ -171,12 +171,12 @@ impl Core {
         None
     }
 
-    fn search(&mut self, wanted: Wanted, prefix: &Bytes, step_bytes: usize) -> Search {
+    fn search(&mut self, wanted: Wanted, prefix: &Bytes) -> Search {
         let applier = &mut self.node.applier;
         let request = RangeRequest { keys_only: true, ..below(prefix) };
         Search {
             wanted,
-            stream: RangeStream::new(request, step_bytes),
+            stream: RangeStream::new(request, STEP_BYTES),
             read_view: applier.store.read_view(),
             revisions: applier.mvcc.revisions(),
             found: None,
@@ -193,7 +193,7 @@ impl Core {
         // Dropping the search of an ended call releases its read view.
         let call = with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
         let Some((wanted, prefix)) = call else { return };
-        let mut search = search.unwrap_or_else(|| self.search(wanted, &prefix, STEP_BYTES));
+        let mut search = search.unwrap_or_else(|| self.search(wanted, &prefix));
         let done = search.step(self);
         let rest = self.end_search(connections, caller, search, done);
         self.locks.searches.current = rest.map(|search| (caller, search));

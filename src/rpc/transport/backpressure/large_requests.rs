@@ -424,6 +424,14 @@ impl Core {
         self.enqueue(connections, Class::LargeWrite, caller, Work::Call(message, decoded));
     }
 
+    /// Gives a large write that has no message the time limits of a large request.
+    pub(crate) fn limit_large_wait(&mut self, connections: &mut Connections, caller: Caller) {
+        let Some(connection) = connections.get(caller.connection) else { return };
+        let stage = Stage::Complete { caller, bytes: 0, not_before_ms: 0, is_reserved: false };
+        let request = LargeRequest::new(&self.large_requests.budget, stage, self.now_ms, u64::MAX);
+        self.large_requests.insert(connection, caller.stream, request);
+    }
+
     /// Restarts the request timeout of a large request that has waited. The client's deadline is unchanged.
     pub(crate) fn after_waiting(&self, caller: Caller, client_deadline_ms: u64) -> Caller {
         let own_ms = caller.deadline_ms.max(self.now_ms + self.options.request_timeout_ms);
