@@ -445,7 +445,10 @@ impl Peer {
                             let field = decoded.field();
                             let value = String::from_utf8_lossy(&field.value).into_owned();
                             match field.name.as_ref() {
-                                b":status" => answer.has_http_status = true,
+                                b":status" => assert!(
+                                    !std::mem::replace(&mut answer.has_http_status, true),
+                                    "the trailers on stream {stream} have a :status"
+                                ),
                                 b"grpc-status" => answer.status = Some(value),
                                 b"grpc-message" => answer.text = value,
                                 _ => {}
