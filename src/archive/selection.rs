@@ -361,6 +361,13 @@ fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
             ));
         }
     }
+    if ms > last.last_ms() && ms <= times::highest_ms(last) {
+        return Refusal::NotYet(format!(
+            "the leader's clock was set back after {}, and the archive ends at {} by that clock; choose {BY_REVISION}",
+            show(times::highest_ms(last), zone),
+            show(last.last_ms(), zone)
+        ));
+    }
     if ms > last.last_ms() {
         return Refusal::NotYet(format!(
             "the archive ends at {}{}; choose that time or an earlier one",

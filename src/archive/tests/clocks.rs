@@ -183,6 +183,14 @@ fn clock_that_was_ahead_for_a_moment_costs_only_that_moment() {
 }
 
 #[test]
+fn refusal_says_if_the_archive_ends_earlier_because_the_clock_was_set_back() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(annotation(20, 1, 20..20, Event::Jump(80_000))).add(shifted(segment(20, 30, 2), 60));
+    names.add(annotation(30, 2, 90..90, Event::Jump(30_000))).add(segment(30, 40, 3));
+    expect(&mut names, &[(50, "clock was set back"), (95, "that time or an earlier one")]);
+}
+
+#[test]
 fn slow_clock_after_a_crash_is_noticed_once_it_is_corrected() {
     let mut names = Names::run(10, 20, 99);
     names.add(segment(20, 30, 2)).add(annotation(30, 2, 30..30, Event::Jump(50_000)));
