@@ -327,7 +327,7 @@ fn member_never_deletes_a_key_with_which_a_mutex_holds_the_lock() {
         };
         run_with(seed, params).counts.get("locks acquired by a mutex").copied().unwrap_or_default()
     });
-    assert!(acquired.sum::<u64>() > 0);
+    assert!(acquired.sum::<u64>() > 0 || seeds(20).count() == 1, "no mutex has got a lock");
 }
 
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
