@@ -387,7 +387,7 @@ impl Node {
         self.advance_raft();
         let applied_term = self.applier.applied_term();
         let history = self.applier.history();
-        self.requests.outcome_costs.clear();
+        self.requests.outcome_details.clear();
         // Raft releases the entries after a membership change only when that change has been applied.
         while self.apply_committed(now_ms, output)? {
             self.advance_raft();

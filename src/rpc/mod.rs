@@ -378,7 +378,7 @@ impl Server {
             for (at, outcome) in output.outcomes.drain(..).enumerate() {
                 // This needs the proposal's method, and `finish_proposal` removes the proposal.
                 core.record_apply_duration(&outcome, mean_s);
-                core.finish_proposal(&mut self.connections, outcome, core.node.outcome_cost(at));
+                core.finish_proposal(&mut self.connections, outcome, core.node.cost_and_index(at));
             }
         }
         for (id, refusal) in output.refusals.drain(..) {

@@ -382,19 +382,19 @@ impl Core {
         }
     }
 
-    /// Continues the call that proposed an entry, now that the entry has been applied at this `cost`.
+    /// Continues the call that proposed an entry, now that the entry has been applied at this `cost` and log `index`.
     pub(crate) fn finish_proposal(
         &mut self,
         connections: &mut Connections,
         outcome: Outcome,
-        cost: u64,
+        (cost, index): (u64, u64),
     ) {
         let Some(Proposal { caller, then, since_ms }) = self.proposals.remove(&outcome.id) else {
             self.finish_orphan(connections, outcome.id, Some(cost));
             self.cleanup_applied(outcome.id, outcome.result.as_ref().err());
             // No call waits for this entry. If a lock call timed out, its key still needs cleanup.
             if let Ok(reply) = outcome.result {
-                self.applied_late(outcome.id, reply);
+                self.applied_late(outcome.id, index, reply);
             }
             return;
         };
@@ -406,7 +406,7 @@ impl Core {
         let result = match outcome.result {
             result if let AfterApply::LockOrElection(step) = then => {
                 let result = result.and_then(|reply| self.materialize(reply));
-                return self.lock_step_applied(connections, caller, step, result);
+                return self.lock_step_applied(connections, caller, (step, index), result);
             }
             Ok(reply) => match then {
                 AfterApply::ReplyWhenCompacted => {

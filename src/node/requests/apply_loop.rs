@@ -88,7 +88,7 @@ impl Node {
             let estimate = self.applier.store.cost() - cost;
             let excess = lap.excess(estimate);
             cost_max = cost_max.saturating_sub(excess);
-            self.report_outcome(outcome, earlier + estimate + excess, output);
+            self.report_outcome(outcome, (earlier + estimate + excess, entry.index.0), output);
         }
         if applied > 0 {
             self.background.loaded(now_ms);

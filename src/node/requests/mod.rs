@@ -50,8 +50,8 @@ pub(super) struct Requests {
     pub proposals: Proposals,
     grants: Grants,
     earlier_writes: Option<EarlierWrites>,
-    /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
-    pub outcome_costs: Vec<u64>,
+    /// The apply cost and the log index of each outcome of this turn.
+    pub outcome_details: Vec<(u64, u64)>,
     /// The apply cost so far of an entry that takes several turns.
     entry_cost: u64,
     batch_cost: u64,
@@ -87,7 +87,7 @@ impl Requests {
             proposals: Proposals::default(),
             grants: Grants::default(),
             earlier_writes: None,
-            outcome_costs: Vec::new(),
+            outcome_details: Vec::new(),
             entry_cost: 0,
             batch_cost: APPLY_COST_MAX,
             slices: APPLY_SLICES,

@@ -665,21 +665,21 @@ impl Node {
     pub(in crate::node) fn report_outcome(
         &mut self,
         outcome: Outcome,
-        cost: u64,
+        cost_and_index: (u64, u64),
         output: &mut Output,
     ) {
         if self.is_own(outcome.id) {
             self.requests.polls.has_applied_own = true;
             self.requests.proposals.large.note_applied(outcome.id, self.raft.term(), self.now_ms);
             self.requests.proposals.close(outcome.id);
-            self.requests.outcome_costs.push(cost);
+            self.requests.outcome_details.push(cost_and_index);
             output.outcomes.push(outcome);
         }
     }
 
-    /// Returns the apply cost of `Output::outcomes[at]` of the last turn.
-    pub(crate) fn outcome_cost(&self, at: usize) -> u64 {
-        self.requests.outcome_costs[at]
+    /// Returns the apply cost and the log index of `Output::outcomes[at]` of the last turn.
+    pub(crate) fn cost_and_index(&self, at: usize) -> (u64, u64) {
+        self.requests.outcome_details[at]
     }
 
     /// Whether the proposal ID `id` is in the range that this process has issued since it started.

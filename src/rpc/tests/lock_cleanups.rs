@@ -281,6 +281,33 @@ fn key_stays_if_its_takeover_is_not_yet_or_no_longer_in_the_unapplied_log_of_a_f
 }
 
 #[test]
+fn takeover_from_before_the_call_keeps_no_key_although_a_follower_applies_it_late_or_never() {
+    for is_given_up in [false, true] {
+        let (mut trio, waiter) = wait_at_follower();
+        let Trio { leader, follower: at, .. } = trio;
+        cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
+        trio.pass(200);
+        trio.lags = true;
+        if is_given_up {
+            let stream = trio.clients[at].call(&mut trio.members[at], TXN, &claim("l/2", false));
+            cancel(&mut trio.clients[at], &mut trio.members[at], stream);
+            trio.pass(200);
+            assert!(!has_key(&trio.members[leader], "unused"), "the proposal was not sent");
+        } else {
+            trio.ok(leader, "KV/Txn", "", &claim("l/2", false));
+        }
+        let lock = LockRequest { name: "l".into(), lease: 2 };
+        let waiter = trio.clients[at].call(&mut trio.members[at], LOCK, &lock);
+        trio.lags = false;
+        trio.pass(500);
+        assert!(has_key(&trio.members[at], "l/2"));
+        cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
+        trio.pass(500);
+        assert!(!has_key(&trio.members[at], "l/2"), "{is_given_up}");
+    }
+}
+
+#[test]
 fn leader_refuses_a_deletion_that_follows_a_takeover_through_another_member() {
     // A leader searches its log only once it has seen a call or a deletion.
     for (is_searching, is_taken) in [(false, false), (false, true), (true, false), (true, true)] {

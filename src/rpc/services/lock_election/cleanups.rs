@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use prost::Message;
 
+use super::first_kv;
 use super::takeovers::{Takeovers, claimed_key, mark_searched, searched_deletion};
 use crate::apply::ApplyError;
 use crate::apply::envelope::{self, Cause, Kind};
 use crate::auth::AuthError;
 use crate::node::ProposeError;
+use crate::proto::etcdserverpb::TxnResponse;
 use crate::raft::{Entry, LogIndex, Term};
 use crate::rpc::Core;
 use crate::rpc::transport::backpressure::share::Share;
@@ -155,7 +157,14 @@ impl Core {
     /// Prepares for the deletion of `key`, which a Lock or Campaign call is about to write.
     pub(super) fn expect_cleanup(&mut self, key: &[u8]) {
         let applied = self.node.applier.applied_index();
-        self.takeovers().end(key, applied);
+        self.takeovers().begin_call(key, applied);
+    }
+
+    /// Notes the response `txn` to the write of a Lock or Campaign call, which was applied at the log `index`.
+    pub(super) fn note_key_written(&mut self, txn: &TxnResponse, index: u64) {
+        if let Some(own) = first_kv(txn, 1).filter(|it| txn.succeeded && it.version == 1) {
+            self.takeovers().note_created(&own.key, index);
+        }
     }
 
     /// The first call of this begins the search for takeovers.

@@ -295,12 +295,12 @@ impl Core {
     }
 
     /// Continues a lock or election call after one of its proposals was applied, successfully or not. `step` says which
-    /// proposal it was.
+    /// proposal it was, and `index` is its log index.
     pub(crate) fn lock_step_applied(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
-        step: Step,
+        (step, index): (Step, u64),
         result: Result<Reply, ApplyError>,
     ) {
         let reply = match result {
@@ -317,7 +317,11 @@ impl Core {
                 self.reply(connections, caller, Ok(Message::new(&header, b"")));
             }
             Step::Proclaimed => self.reply(connections, caller, Err(NOT_ELECTION_LEADER)),
-            Step::Acquired => self.lock_key_acquired(connections, caller, reply.revision, &txn()),
+            Step::Acquired => {
+                let txn = txn();
+                self.note_key_written(&txn, index);
+                self.lock_key_acquired(connections, caller, reply.revision, &txn);
+            }
             Step::Rewritten => self.lock_key_rewritten(connections, caller, reply.revision, &txn()),
         }
     }

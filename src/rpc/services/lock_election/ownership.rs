@@ -252,11 +252,12 @@ impl Core {
 
     /// Handles a proposal that was applied after its call had timed out. If the proposal wrote a lock or election key
     /// that is now abandoned, this proposes the key's deletion.
-    pub(crate) fn applied_late(&mut self, id: u64, reply: Reply) {
+    pub(crate) fn applied_late(&mut self, id: u64, index: u64, reply: Reply) {
         if self.locks.timed_out.remove(id)
             && let Ok(reply) = self.materialize(reply)
             && let Ok(txn) = prost::Message::decode(&reply.body[..])
         {
+            self.note_key_written(&txn, index);
             self.undo_write(&txn);
         }
     }

@@ -55,7 +55,7 @@ struct Takeover {
     index: u64,
     /// Whether this member has proposed a takeover, and not yet seen it in the log.
     is_proposed: bool,
-    /// Whether a call on this member has begun after it.
+    /// Whether a call on this member has begun, or has created the key, after it.
     is_over: bool,
 }
 
@@ -106,10 +106,19 @@ impl Takeovers {
         index < last.map_or(0, |it| it.index).max(self.unknown)
     }
 
-    /// Ends a takeover of `key` up to the index `applied`, because a new call begins after it.
-    pub fn end(&mut self, key: &[u8], applied: u64) {
+    /// Ends a takeover of `key` up to the index `applied`, because a new call begins after it. One that is only proposed may have
+    /// been given up. It counts again if it reaches the log.
+    pub fn begin_call(&mut self, key: &[u8], applied: u64) {
         if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key)) {
-            last.is_over |= !last.is_proposed && last.index <= applied;
+            last.is_over |= last.index <= applied;
+            last.is_proposed = false;
+        }
+    }
+
+    /// Ends a takeover of `key` before `index`, because that entry has created the key anew.
+    pub fn note_created(&mut self, key: &[u8], index: u64) {
+        if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key)) {
+            last.is_over |= !last.is_proposed && last.index < index;
         }
     }
 }
@@ -130,7 +139,7 @@ mod tests {
     fn new_call_hides_no_takeover_from_the_check_of_another_members_deletion() {
         let mut takeovers = Takeovers::new(0);
         takeovers.add(b"key", Some(5));
-        takeovers.end(b"key", 5);
+        takeovers.begin_call(b"key", 5);
         assert!(!takeovers.has(b"key"));
         takeovers.add(b"key", None);
         assert_eq!([4, 5].map(|it| takeovers.may_have_after(b"key", it)), [true, false]);
