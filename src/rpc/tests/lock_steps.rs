@@ -2,7 +2,7 @@
 
 use super::flood::{DELETE, Flood, GRANT};
 use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest};
-use crate::proto::v3electionpb::LeaderRequest;
+use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
 use crate::rpc::limits::{STALL_TIMEOUT_MS, TURN_COST};
 
@@ -48,6 +48,21 @@ fn calls_without_a_lease_propose_their_long_keys_a_few_at_a_time() {
     }
     let most = most_proposed_bytes(&mut flood, |it| it.open.is_empty());
     assert!(most < 5 << 20, "{most}");
+}
+
+#[test]
+fn campaigns_with_large_values_are_proposed_a_few_at_a_time() {
+    let mut flood = held("l");
+    for n in 0..800 {
+        let (name, value) = (format!("e{n}").into(), vec![b'v'; 15_000].into());
+        flood.call(
+            n % 2,
+            "/v3electionpb.Election/Campaign",
+            &CampaignRequest { name, lease: 2, value },
+        );
+    }
+    let most = most_proposed_bytes(&mut flood, |it| it.open.is_empty());
+    assert!(most < 3 << 20, "{most}");
 }
 
 #[test]

@@ -531,7 +531,7 @@ impl Core {
             Method::Reflection | Method::ReflectionAlpha => {
                 self.reflect(connections, caller, message)
             }
-            _ if is_large && !method.is_lock_or_election() => {
+            _ if is_large => {
                 connection.wait(stream, method);
                 return self.call_large(
                     connections,
