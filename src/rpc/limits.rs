@@ -273,9 +273,9 @@ pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 /// million watchers.
 pub const WATCHERS_MAX: usize = 10_000_000;
 
-/// Maximum number of password operations (hashing, comparing, or signing a token) that wait for a thread. All
-/// clients log in together after `auth enable`, and a refusal ends the watches of a Go client. A client with
-/// few logins for a user is refused only at twice this number.
+/// Maximum number of password operations (hashing, comparing, or signing a token) that wait for a thread. A refusal
+/// ends the watches of a Go client. A client with few logins for a user is refused only at twice this number. As many logins
+/// that `auth enable` has forced may wait beside them.
 pub const PASSWORDS_WAITING_MAX: usize = 4_000;
 /// Maximum number of password operations, such as bcrypt hashing, that run at the same time. Chosen to be less than the
 /// number of threads for blocking work.

@@ -470,9 +470,10 @@ impl Core {
             self.audit_refusal(connection, caller.stream, caller.method, error);
         }
         // Every unary response passes through here, so no error path can leak a lock call's watcher or key.
-        let result = match caller.method.is_lock_or_election() {
-            true => self.end_lock_call(connections, caller, result),
-            false => result,
+        let result = match caller.method {
+            it if it.is_lock_or_election() => self.end_lock_call(connections, caller, result),
+            Method::Authenticate => result.map_err(|error| self.login_error(error)),
+            _ => result,
         };
         let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
         let is_ok = code == Code::Ok;

@@ -48,8 +48,8 @@ enum PasswordUse {
 /// The share of a client, and the hash of the user that it logs in as.
 type Flow = (User, u64);
 
-/// This stands for the user in the logins of watch streams that `auth enable` has ended. They can be thousands at once.
-const RESUMING: u64 = 0;
+/// One in this many operations is a forced login, while others wait too.
+const FORCED_INTERVAL: u64 = 16;
 /// A flow with more operations alternates between its oldest and its newest, so that a login after a burst is not late too.
 const SHORT_FLOW_MAX: usize = 8;
 
@@ -74,6 +74,11 @@ pub struct Passwords {
     flows: FxHashMap<Flow, Ops>,
     /// These go first, because a JWT has the auth revision of its login, and could be outdated before its client has it.
     signatures: VecDeque<(u64, Op)>,
+    /// The logins of watch streams that `auth enable` has ended. They go last, because a watcher loses nothing by waiting, while a
+    /// lease expires.
+    forced: Ops,
+    /// The number of operations that were taken from `flows` or `forced`.
+    taken: u64,
     queue: FairQueue<Flow>,
     queued: usize,
     waiting: FxHashMap<u64, (Caller, PasswordUse)>,
@@ -101,12 +106,24 @@ impl Passwords {
         purpose: PasswordUse,
     ) -> Result<(), RpcError> {
         let is_modest = self.flows.get(&flow).map_or(0, |it| it.ops.len()) < limits::FEW_CALLS;
-        if self.queued >= limits::PASSWORDS_WAITING_MAX * (1 + usize::from(is_modest)) {
+        if self.queued - self.forced.ops.len()
+            >= limits::PASSWORDS_WAITING_MAX * (1 + usize::from(is_modest))
+        {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let number = self.wait(caller, purpose);
         self.flows.entry(flow).or_default().ops.push_back((number, op));
         self.queue.push(flow.0, flow, Tier::Expensive);
+        Ok(())
+    }
+
+    /// Like [`Passwords::push`], for a login that `auth enable` has forced.
+    fn push_forced(&mut self, caller: Caller, op: Op, login: Box<Login>) -> Result<(), RpcError> {
+        if self.forced.ops.len() >= limits::PASSWORDS_WAITING_MAX {
+            return Err(error::TOO_MANY_REQUESTS);
+        }
+        let number = self.wait(caller, PasswordUse::Login(login));
+        self.forced.ops.push_back((number, op));
         Ok(())
     }
 
@@ -128,9 +145,17 @@ impl Passwords {
     }
 
     fn pop(&mut self) -> Option<(u64, Op)> {
-        let next = self.signatures.pop_front().or_else(|| self.pop_flow())?;
+        let next = self.signatures.pop_front().or_else(|| self.pop_password())?;
         self.queued -= 1;
         Some(next)
+    }
+
+    fn pop_password(&mut self) -> Option<(u64, Op)> {
+        let next = match (self.taken + 1).is_multiple_of(FORCED_INTERVAL) {
+            true => self.forced.pop().or_else(|| self.pop_flow()),
+            false => self.pop_flow().or_else(|| self.forced.pop()),
+        };
+        next.inspect(|_| self.taken += 1)
     }
 
     fn pop_flow(&mut self) -> Option<(u64, Op)> {
@@ -156,13 +181,6 @@ impl Passwords {
         let late = self.waiting.extract_if(|_, (caller, _)| caller.deadline_ms <= now_ms);
         late.map(|(_, (caller, _))| caller).collect()
     }
-}
-
-fn flow_of(connections: &mut Connections, caller: Caller, name: &str) -> Flow {
-    let Some(connection) = connections.get(caller.connection) else { return Flow::default() };
-    let is_resuming = connection.forced_logins > 0;
-    connection.forced_logins -= u32::from(is_resuming);
-    (connection.client.share(), if is_resuming { RESUMING } else { hash_of_user(name) })
 }
 
 /// The state of the Auth service.
@@ -376,13 +394,19 @@ impl Core {
         caller: Caller,
         mut login: Box<Login>,
     ) {
+        let Some(connection) = connections.get(caller.connection) else { return };
         let result = match self.node.applier.auth.password_of(&login.name) {
             Ok((hash, _)) => {
                 // `is_current` compares this when the login is applied, to detect a password change in between.
                 login.hash = hash.clone();
                 let op = Op::Compare { password: login.password.clone(), hash };
-                let flow = flow_of(connections, caller, &login.name);
-                self.auth.passwords.push(flow, caller, op, PasswordUse::Login(login))
+                if connection.forced_logins > 0 && self.are_watchers_resuming() {
+                    let pushed = self.auth.passwords.push_forced(caller, op, login);
+                    pushed.inspect(|()| connection.forced_logins -= 1)
+                } else {
+                    let flow = (connection.client.share(), hash_of_user(&login.name));
+                    self.auth.passwords.push(flow, caller, op, PasswordUse::Login(login))
+                }
             }
             Err(error) => Err(error::of_auth(error)),
         };

@@ -42,6 +42,9 @@ const BY_CERTIFICATE: u64 = u64::MAX;
 /// No client has a token before authentication is enabled. On `Unavailable`, it logs in and resumes its watchers.
 pub(super) const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
+/// The Go client ends a watch for good at any of etcd's own errors from a login.
+const LOGIN_FAILED: RpcError =
+    RpcError::new(Code::Unavailable, "ringd: the login has timed out or had no room; log in again");
 /// Clients may resume for this long after `auth enable`, and after each sign that one still does. The limit ends the retries of
 /// one that cannot log in.
 const RESUME_MS: u64 = 60_000;
@@ -156,6 +159,8 @@ pub struct Revocations {
     step_ms: Option<u64>,
     /// The end of the time in which clients resume: see [`RESUME_MS`].
     resume_until_ms: u64,
+    /// Whether [`LOGIN_NEEDED`] has ever ended a stream of this member.
+    has_forced_logins: bool,
 }
 
 #[derive(Default)]
@@ -250,6 +255,22 @@ impl Core {
         call.who.is_some()
     }
 
+    /// Whether watchers that `auth enable` has ended, on any member, may still be on their way back.
+    pub(crate) fn are_watchers_resuming(&self) -> bool {
+        self.now_ms < self.watch.revocations.resume_until_ms
+    }
+
+    /// Replaces a passing `error` of a login by one that a resuming watcher survives. The login may be that of a stream at another member.
+    pub(crate) fn login_error(&mut self, error: RpcError) -> RpcError {
+        let is_passing = matches!(error.code, Code::Unavailable | Code::DeadlineExceeded)
+            || (error == error::TOO_MANY_REQUESTS && self.watch.revocations.has_forced_logins);
+        if !(is_passing && self.are_watchers_resuming() && self.node.may_have_auth()) {
+            return error;
+        }
+        self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
+        LOGIN_FAILED
+    }
+
     /// Whether `create` may resume a watcher that [`LOGIN_NEEDED`] has ended, although its token is no longer good.
     /// A client would take a refusal as final.
     pub(super) fn needs_another_login(
@@ -259,7 +280,7 @@ impl Core {
         create: &WatchCreateRequest,
     ) -> bool {
         if create.start_revision <= 0
-            || self.now_ms >= self.watch.revocations.resume_until_ms
+            || !self.are_watchers_resuming()
             || !self.is_auth_enabled()
             || grpc_proxy::may_have_sent(create)
         {
@@ -292,8 +313,9 @@ impl Core {
 
     /// Continues the passes. Returns true if another event-loop iteration must follow at once.
     pub(super) fn revoke_streams(&mut self, connections: &mut Connections) -> bool {
-        let is_resuming = self.now_ms < self.watch.revocations.resume_until_ms;
-        if !self.is_auth_enabled() || (is_resuming && self.auth.passwords.has_backlog()) {
+        if !self.is_auth_enabled()
+            || (self.are_watchers_resuming() && self.auth.passwords.has_backlog())
+        {
             self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
         }
         let (losses, revocations) =
@@ -412,6 +434,7 @@ impl Core {
         let may_be_proxy = call.proxy.may_be_proxy && !has_certificate;
         if lacks_token && !may_be_proxy {
             connection.forced_logins = connection.forced_logins.saturating_add(1);
+            self.watch.revocations.has_forced_logins = true;
             return match call.long {
                 // No trailers can be sent in the middle of a message.
                 Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),

@@ -212,16 +212,73 @@ fn time_to_resume_lasts_while_watchers_resume_or_logins_wait() {
     assert_eq!(world.create_on_new_stream(1), Outcome::Refused);
 }
 
-#[test]
-fn login_passes_those_of_the_watch_streams_that_auth_enable_has_ended() {
+/// Returns a connection on which `auth enable` has just ended `count` watch streams.
+fn with_ended_streams(count: usize) -> (World, Peer) {
     let mut world = World::new();
     world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
-    let streams = Vec::from_iter((0..100).map(|_| world.user.open(&mut world.fixture, WATCH, &[])));
+    let streams =
+        Vec::from_iter((0..count).map(|_| world.user.open(&mut world.fixture, WATCH, &[])));
     streams.iter().for_each(|stream| world.watch_on(*stream, &["a"]));
     world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
     assert!(streams.iter().all(|it| world.user.status(*it).0 == Some("14")));
+    let watchers = std::mem::replace(&mut world.user, world.fixture.connect());
+    (world, watchers)
+}
+
+#[test]
+fn logins_of_ended_watch_streams_get_a_small_share_beside_others() {
+    let (mut world, mut watchers) = with_ended_streams(100);
     let mut peer = world.fixture.connect();
-    let mut watchers = std::mem::replace(&mut world.user, world.fixture.connect());
+    let forced = world.queue_logins(&mut watchers, &["u"; 100]);
+    let others = world.queue_logins(&mut peer, &["u"; 40]);
+    // The oldest and the newest alternate, so this one is among the last.
+    world.operations_until(&mut peer, others[22]);
+    watchers.take(&mut world.fixture);
+    let served = forced.iter().filter(|it| watchers.status(**it).0 == Some("0")).count();
+    assert!((1..=3).contains(&served), "{served}");
+}
+
+#[test]
+fn login_that_times_out_ends_no_watch_while_watchers_resume() {
+    let mut world = World::just_enabled();
+    let mut peer = world.fixture.connect();
+    let mut time_out = |world: &mut World| {
+        let stream = world.queue_logins(&mut peer, &["u"])[0];
+        let work = world.fixture.poll(Queue::Password).unwrap();
+        world.fixture.perform(work);
+        // The log is not written in time.
+        world.fixture.now_ms += 40_000;
+        world.fixture.server.turn(world.fixture.now_ms).unwrap();
+        world.settle();
+        peer.take(&mut world.fixture);
+        assert_eq!(peer.status(stream).0, Some("14"));
+        peer.status(stream).1.to_owned()
+    };
+    // Each failure restarts the minute.
+    (0..3).for_each(|_| assert!(time_out(&mut world).starts_with("ringd: ")));
+    world.pass(61_000);
+    assert!(time_out(&mut world).starts_with("etcdserver: request timed out"));
+}
+
+#[test]
+fn forced_login_beyond_the_limit_is_told_to_try_again_and_takes_no_room_from_others() {
+    use crate::rpc::limits::PASSWORDS_WAITING_MAX;
+    let (mut world, mut watchers) = with_ended_streams(1);
+    world.fixture.server.connections.get(watchers.id).unwrap().forced_logins = u32::MAX;
+    let forced = world.queue_logins(&mut watchers, &["u"; PASSWORDS_WAITING_MAX + 1]);
+    (0..20).for_each(|_| world.turn_without_passwords());
+    let mut peer = world.fixture.connect();
+    let others = world.queue_logins(&mut peer, &["u"; 50]);
+    [&mut watchers, &mut peer].into_iter().for_each(|it| it.take(&mut world.fixture));
+    let ends = Vec::from_iter(forced.iter().filter_map(|it| watchers.status(*it).0));
+    assert_eq!(ends, ["14"]);
+    assert!(others.iter().all(|it| peer.status(*it).0.is_none()));
+}
+
+#[test]
+fn login_passes_those_of_the_watch_streams_that_auth_enable_has_ended() {
+    let (mut world, mut watchers) = with_ended_streams(100);
+    let mut peer = world.fixture.connect();
     world.queue_logins(&mut watchers, &["u"; 50]);
     let stream = world.queue_logins(&mut peer, &["u"])[0];
     world.queue_logins(&mut watchers, &["u"; 50]);
