@@ -30,39 +30,34 @@ fn pass_full_turns(flood: &mut Flood, turns: usize, step_ms: u64) {
     }
 }
 
-/// Runs turns until `is_done`, and returns the most bytes that large proposals had at a time.
-fn most_proposed_bytes(flood: &mut Flood, is_done: impl Fn(&Flood) -> bool) -> usize {
-    let most = std::cell::Cell::new(0);
-    flood.expect_turns_until(|it| {
-        most.update(|most| most.max(it.fixture.server.node().large_proposal_bytes()));
-        is_done(it)
-    });
-    most.get()
-}
-
 #[test]
 fn calls_without_a_lease_propose_their_long_keys_a_few_at_a_time() {
     let mut flood = Flood::new(2);
     for n in 0..400 {
         flood.call(0, LOCK, &LockRequest { name: format!("{n:03900}").into(), lease: 0 });
     }
-    let most = most_proposed_bytes(&mut flood, |it| it.open.is_empty());
-    assert!(most < 5 << 20, "{most}");
+    flood.expect_turns_until(|it| {
+        let proposed = it.fixture.server.node().large_proposal_bytes();
+        assert!(proposed < 5 << 20, "{proposed}");
+        it.open.is_empty()
+    });
 }
 
 #[test]
-fn campaigns_with_large_values_are_proposed_a_few_at_a_time() {
+fn campaigns_with_large_values_wait_like_large_writes_while_the_log_is_slow() {
     let mut flood = held("l");
-    for n in 0..800 {
-        let (name, value) = (format!("e{n}").into(), vec![b'v'; 15_000].into());
-        flood.call(
-            n % 2,
-            "/v3electionpb.Election/Campaign",
-            &CampaignRequest { name, lease: 2, value },
-        );
-    }
-    let most = most_proposed_bytes(&mut flood, |it| it.open.is_empty());
-    assert!(most < 3 << 20, "{most}");
+    let proposed = [0, 100].map(|first| {
+        for n in first..first + 100 {
+            let (name, value) = (format!("e{n}").into(), vec![b'v'; 15_000].into());
+            let campaign = CampaignRequest { name, lease: 2, value };
+            flood.call(0, "/v3electionpb.Election/Campaign", &campaign);
+        }
+        // The log is not written meanwhile.
+        (0..1_100).for_each(|_| flood.fixture.turn());
+        flood.fixture.server.node().pending_proposals()
+    });
+    assert_eq!(proposed, [100, 100]);
+    flood.finish();
 }
 
 #[test]
