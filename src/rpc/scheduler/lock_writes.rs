@@ -42,14 +42,12 @@ impl Core {
         bytes: usize,
     ) -> u64 {
         let Some(connection) = connections.get(caller.connection) else { return 0 };
-        let cost = connection.flows.estimate(class, bytes, 0);
-        if class == Class::LargeWrite {
-            self.scheduler.window.add_costly(class, bytes as u64, 0, self.now_ms);
-        }
+        let caller = Caller { class, cost: connection.flows.estimate(class, bytes, 0), ..caller };
+        let share = self.count_write(caller, bytes, 0);
         let lap = self.node.start_lap();
-        self.propose_lock_write(connections, Caller { class, cost, ..caller }, write);
+        self.propose_lock_write(connections, caller, write);
         let excess = lap.excess(limits::CALL_COST);
         self.scheduler.write_excess += excess;
-        u64::from(cost) + excess
+        share + excess
     }
 }

@@ -375,18 +375,27 @@ impl Core {
             let least = self.least_cost(caller.method, &message, parts, caller.cost.into());
             caller.cost = caller.cost.max(least as u32);
         }
-        if class != Class::Write {
-            // The estimate of a new flow is far too high for a write of a few keys.
-            let work = if is_cheap { 0 } else { caller.cost.into() };
-            self.scheduler.window.add_costly(class, message.len() as u64, work, self.now_ms);
-        }
+        // The estimate of a new flow is far too high for a write of a few keys.
+        let work = if is_cheap { 0 } else { caller.cost.into() };
+        let share = self.count_write(caller, message.len(), work);
         let before = self.scheduler.token_cost;
         self.serve(connections, caller, message, decoded);
         // The estimate of the write is for applying it, which a refused one never is.
         let excess = lap.map_or(0, |it| it.excess(limits::CALL_COST));
         self.scheduler.write_excess += excess;
+        share + self.scheduler.token_cost - before + excess
+    }
+
+    /// Counts a write towards the rate of throttled ones. Returns the cost for its client's share.
+    #[inline]
+    fn count_write(&mut self, caller: Caller, bytes: usize, work: u64) -> u64 {
+        let throttled = match caller.class {
+            Class::Write => bytes as u64,
+            class => self.scheduler.window.add_costly(class, bytes as u64, work, self.now_ms),
+        };
         let estimate = u64::from(caller.cost).min(flows::APPLIED_COST_MAX);
-        estimate + self.scheduler.token_cost - before + excess
+        // A throttled flood would need a second to spend what one interrupted entry adds to the estimate of another client.
+        if self.is_choked() { estimate.min(2 * limits::CALL_COST + throttled) } else { estimate }
     }
 
     /// Runs `work`, charges it to this turn, and returns its cost.

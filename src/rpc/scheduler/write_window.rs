@@ -68,10 +68,12 @@ impl WriteWindow {
         self.costly_trickle_ms[usize::from(class == Class::LargeWrite)] < now_ms
     }
 
-    pub fn add_costly(&mut self, class: Class, bytes: u64, work: u64, now_ms: u64) {
+    /// Returns the cost with which the write counts towards the rate of its class.
+    pub fn add_costly(&mut self, class: Class, bytes: u64, work: u64, now_ms: u64) -> u64 {
         let cost = bytes.max(work.min(TRICKLE_WORK_MAX)).min(WRITE_WINDOW_COST);
         self.costly_trickle_ms[usize::from(class == Class::LargeWrite)] =
             now_ms + cost / COSTLY_TRICKLE_PER_MS;
+        cost
     }
 
     #[inline]

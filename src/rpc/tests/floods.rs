@@ -19,6 +19,7 @@ use crate::proto::top::Top;
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::rpc::limits;
 use crate::rpc::method::Method;
+use crate::rpc::scheduler::Class;
 
 /// The read with which the Go client finds the holder of a lock.
 fn oldest_key() -> RangeRequest {
@@ -380,6 +381,20 @@ pub(super) fn stall_checkpoint(flood: &mut Flood, has_backpressure: fn(&Node) ->
         server.set_memory_budget(MemoryBudget::default());
         (0..100).for_each(|at| flood.call(0, PUT, &put(&format!("{n}/{at}"), value.clone())));
         flood.finish();
+    }
+}
+
+#[test]
+fn one_slow_entry_does_not_hold_its_client_back_while_writes_are_throttled() {
+    for (class, count, bytes) in [(Class::Write, 2_000, 10), (Class::LargeWrite, 300, 9_000)] {
+        let mut flood = with_stalled_checkpoint(Node::is_choked);
+        (0..count).for_each(|_| flood.call(0, PUT, &put("flood", vec![1; bytes])));
+        // The process was interrupted for 20 ms while it applied that entry.
+        let connection = flood.fixture.server.connections.get(flood.peers[1].id).unwrap();
+        connection.flows.note_applied(class, 10_000_000);
+        let turns = [(); 5].map(|()| flood.time(1, PUT, &put("a", vec![1; bytes])));
+        assert!(turns.iter().all(|it| *it <= 20), "{class:?}: {turns:?}");
+        assert!(flood.fixture.server.node().is_choked() && flood.open.len() > count / 2);
     }
 }
 
