@@ -395,14 +395,15 @@ impl Core {
         mut login: Box<Login>,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
+        let is_forced = connection.forced_logins.note_login(caller.since_ms, self.now_ms);
         let result = match self.node.applier.auth.password_of(&login.name) {
             Ok((hash, _)) => {
                 // `is_current` compares this when the login is applied, to detect a password change in between.
                 login.hash = hash.clone();
                 let op = Op::Compare { password: login.password.clone(), hash };
-                if connection.forced_logins > 0 && self.are_watchers_resuming() {
+                if is_forced {
                     let pushed = self.auth.passwords.push_forced(caller, op, login);
-                    pushed.inspect(|()| connection.forced_logins -= 1)
+                    pushed.inspect(|()| connection.forced_logins.note_queued())
                 } else {
                     let flow = (connection.client.share(), hash_of_user(&login.name));
                     self.auth.passwords.push(flow, caller, op, PasswordUse::Login(login))

@@ -31,6 +31,7 @@ use crate::rpc::services::lock_election::LockCall;
 use crate::rpc::services::maintenance::backup::BackupCall;
 use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
+use crate::rpc::services::watch::forced_logins::ForcedLogins;
 use crate::rpc::streaming::large_range::LargeRangeCall;
 use crate::rpc::traffic::client::{Client, Identified};
 use crate::rpc::traffic::statistics::Tag;
@@ -299,8 +300,7 @@ pub struct Connection {
     pub(super) lasting: Share,
     /// The memory of the watchers, and of the names and values in lock and election calls.
     pub(crate) key_bytes: usize,
-    /// The number of logins that are expected for watch streams which `auth enable` has ended.
-    pub(crate) forced_logins: u32,
+    pub(crate) forced_logins: ForcedLogins,
     /// The second of the last lease grant, and the number of grants in it.
     pub(super) grants: (u64, u32),
     /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request
@@ -719,7 +719,7 @@ impl Connections {
             kept_requests: CallShares::new(&self.kept_requests),
             large_responses: self.large_responses.share(),
             key_bytes: 0,
-            forced_logins: 0,
+            forced_logins: ForcedLogins::default(),
             grants: (0, 0),
             needs_leader: BTreeSet::new(),
             deadlines: BTreeMap::new(),

@@ -4,6 +4,7 @@
 //! hub match new revisions against the watchers, and [`StreamSink`] queues the events on their streams.
 
 mod early_progress;
+pub mod forced_logins;
 mod grpc_proxy;
 mod revocation;
 

@@ -255,8 +255,9 @@ impl Core {
         call.who.is_some()
     }
 
-    /// Whether watchers that `auth enable` has ended, on any member, may still be on their way back.
-    pub(crate) fn are_watchers_resuming(&self) -> bool {
+    /// Whether watchers that `auth enable` has ended, on any member, may still be on their way back. That always holds while
+    /// authentication is disabled here, because this member may be cut off.
+    fn are_watchers_resuming(&self) -> bool {
         self.now_ms < self.watch.revocations.resume_until_ms
     }
 
@@ -264,7 +265,7 @@ impl Core {
     pub(crate) fn login_error(&mut self, error: RpcError) -> RpcError {
         let is_passing = matches!(error.code, Code::Unavailable | Code::DeadlineExceeded)
             || (error == error::TOO_MANY_REQUESTS && self.watch.revocations.has_forced_logins);
-        if !(is_passing && self.are_watchers_resuming() && self.node.may_have_auth()) {
+        if !(is_passing && self.are_watchers_resuming()) {
             return error;
         }
         self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
@@ -289,6 +290,8 @@ impl Core {
         let has_watchers = matches!(connection.calls.get(&stream), Some(Call::Watch(it)) if !it.watchers.is_empty());
         let is_needed = match self.identity(credentials) {
             Ok(Some(who)) => who.revision < self.auth_revision(),
+            // Authentication may have been disabled again at its login.
+            Ok(None) if connection.forced_logins.may_log_in_again() => true,
             // Without watchers, the stream may never have had a good token. It gets etcd's refusal.
             Ok(None) | Err(_) => has_watchers,
         };
@@ -433,7 +436,7 @@ impl Core {
         // The proxy accepts no certificate with a name for itself. It cannot log in.
         let may_be_proxy = call.proxy.may_be_proxy && !has_certificate;
         if lacks_token && !may_be_proxy {
-            connection.forced_logins = connection.forced_logins.saturating_add(1);
+            connection.forced_logins.note_ended_stream(self.now_ms);
             self.watch.revocations.has_forced_logins = true;
             return match call.long {
                 // No trailers can be sent in the middle of a message.

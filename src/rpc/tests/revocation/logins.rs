@@ -1,6 +1,8 @@
 //! Streams and logins whose tokens or passwords are outdated.
 
 use super::*;
+use crate::membership::Member;
+use crate::rpc::tests::fixture::MEMBER;
 
 #[test]
 fn jwt_of_a_deleted_user_keeps_no_watcher_when_authentication_is_enabled_again() {
@@ -239,6 +241,47 @@ fn logins_of_ended_watch_streams_get_a_small_share_beside_others() {
 }
 
 #[test]
+fn later_login_is_not_taken_for_that_of_an_ended_stream() {
+    let (mut world, mut watchers) = with_ended_streams(1);
+    // The stream's own login has gone to another member.
+    world.pass(500);
+    let mut peer = world.fixture.connect();
+    let stream = world.queue_logins(&mut watchers, &["u"])[0];
+    world.queue_logins(&mut peer, &["u"; 8]);
+    assert!(world.operations_until(&mut watchers, stream) <= 2);
+}
+
+#[test]
+fn watcher_whose_login_has_found_authentication_disabled_again_is_told_to_log_in() {
+    for has_password in [false, true] {
+        let (mut world, mut watchers) = with_ended_streams(1);
+        world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+        if has_password {
+            world.queue_logins(&mut watchers, &["u"]);
+        }
+        world.ok("Auth/AuthEnable", &pb::AuthEnableRequest {});
+        (world.user, world.token) = (watchers, String::new());
+        let wanted = if has_password { Outcome::LoginNeeded } else { Outcome::Refused };
+        assert_eq!(world.create_on_new_stream(1), wanted);
+    }
+}
+
+#[test]
+fn login_at_a_member_that_is_cut_off_ends_no_watch_because_it_may_have_missed_auth_enable() {
+    let members = [MEMBER, 8, 9].map(|id| Member { id, ..Default::default() });
+    let mut fixture = Fixture::of(members);
+    let mut peer = fixture.connect();
+    let stream = peer.call(&mut fixture, LOGIN, &pb::AuthenticateRequest::default());
+    for _ in 0..20 {
+        fixture.now_ms += 500;
+        fixture.turn();
+    }
+    peer.take(&mut fixture);
+    let (code, text) = peer.status(stream);
+    assert!(code == Some("14") && text.starts_with("ringd: "), "{code:?} {text}");
+}
+
+#[test]
 fn login_that_times_out_ends_no_watch_while_watchers_resume() {
     let mut world = World::just_enabled();
     let mut peer = world.fixture.connect();
@@ -264,7 +307,9 @@ fn login_that_times_out_ends_no_watch_while_watchers_resume() {
 fn forced_login_beyond_the_limit_is_told_to_try_again_and_takes_no_room_from_others() {
     use crate::rpc::limits::PASSWORDS_WAITING_MAX;
     let (mut world, mut watchers) = with_ended_streams(1);
-    world.fixture.server.connections.get(watchers.id).unwrap().forced_logins = u32::MAX;
+    let connection = world.fixture.server.connections.get(watchers.id).unwrap();
+    (0..PASSWORDS_WAITING_MAX)
+        .for_each(|_| connection.forced_logins.note_ended_stream(world.fixture.now_ms));
     let forced = world.queue_logins(&mut watchers, &["u"; PASSWORDS_WAITING_MAX + 1]);
     (0..20).for_each(|_| world.turn_without_passwords());
     let mut peer = world.fixture.connect();
