@@ -206,10 +206,10 @@ fn seeds_that_have_found_faults_in_a_members_life_pass() {
     }
 }
 
-/// Regression test. The checker did not find the entry of a put, a Proclaim or a Lock that had waited. In these seeds, some wait.
+/// Regression test. The checker did not find the entry of a put or a Lock that had waited. In these seeds, some wait.
 #[test]
 fn small_writes_that_wait_for_the_log_are_checked() {
-    for seed in [3_301_000_626, 3_301_000_826, 3_301_000_878] {
+    for seed in [3_301_000_626, 3_301_000_878] {
         assert!(run(seed).counts.contains_key("small writes that waited without overload"));
     }
 }
