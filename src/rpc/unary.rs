@@ -98,7 +98,7 @@ impl Core {
             Method::RangeStream => self.range_stream(connections, caller, message),
             Method::Snapshot => self.snapshot(connections, caller, message),
             Method::Leader | Method::Observe => {
-                // A new JWT is checked now, because the step after the read index is not scheduled.
+                // A new JWT is checked now, so that the later steps of the call wait in the queues of its user.
                 if let Some(connection) = connections.get(caller.connection) {
                     self.identify_now(connection, caller.stream);
                 }

@@ -74,7 +74,7 @@ pub struct Passwords {
     flows: FxHashMap<Flow, Ops>,
     /// These go first, because a JWT has the auth revision of its login, and could be outdated before its client has it.
     signatures: VecDeque<(u64, Op)>,
-    /// The logins of watch streams that `auth enable` has ended. They go last, because a watcher loses nothing by waiting, while a
+    /// The logins of watch streams that `auth enable` has ended. They go last, because a watcher can catch up later, but a
     /// lease expires.
     forced: Ops,
     /// The number of operations that were taken from `flows` or `forced`.

@@ -43,8 +43,10 @@ const BY_CERTIFICATE: u64 = u64::MAX;
 pub(super) const LOGIN_NEEDED: RpcError =
     RpcError::new(Code::Unavailable, "ringd: authentication was enabled; log in and watch again");
 /// The Go client ends a watch for good at any of etcd's own errors from a login.
-const LOGIN_FAILED: RpcError =
-    RpcError::new(Code::Unavailable, "ringd: the login has timed out or had no room; log in again");
+const LOGIN_FAILED: RpcError = RpcError::new(
+    Code::Unavailable,
+    "ringd: the login timed out or its queue is full; log in again",
+);
 /// Clients may resume for this long after `auth enable`, and after each sign that one still does. The limit ends the retries of
 /// one that cannot log in.
 const RESUME_MS: u64 = 60_000;
@@ -261,11 +263,11 @@ impl Core {
         self.now_ms < self.watch.revocations.resume_until_ms
     }
 
-    /// Replaces a passing `error` of a login by one that a resuming watcher survives. The login may be that of a stream at another member.
+    /// Replaces a transient `error` of a login by one that a resuming watcher survives. The login may be that of a stream at another member.
     pub(crate) fn login_error(&mut self, error: RpcError) -> RpcError {
-        let is_passing = matches!(error.code, Code::Unavailable | Code::DeadlineExceeded)
+        let is_transient = matches!(error.code, Code::Unavailable | Code::DeadlineExceeded)
             || (error == error::TOO_MANY_REQUESTS && self.watch.revocations.has_forced_logins);
-        if !(is_passing && self.are_watchers_resuming()) {
+        if !(is_transient && self.are_watchers_resuming()) {
             return error;
         }
         self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
