@@ -41,3 +41,16 @@ impl ForcedLogins {
         self.until_ms > 0 && self.has_password
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_of_logins_is_forced_until_it_pauses() {
+        let mut logins = ForcedLogins::default();
+        logins.note_ended_stream(1_000);
+        let forced = [1_300, 1_600, 1_900, 2_300].map(|ms| logins.note_login(ms, ms));
+        assert_eq!(forced, [true, true, true, false]);
+    }
+}
