@@ -63,6 +63,11 @@ pub fn slice_all_writes(node: &mut Node, cost: u64, decoded_parts: usize, spill_
     node.set_spill_bytes(spill_bytes);
 }
 
+/// Makes checkpoints as frequent under a light load as under a moderate one.
+pub fn never_postpone_checkpoints(node: &mut Node) {
+    node.never_postpone_checkpoints();
+}
+
 /// The writes that wait in the scheduler.
 pub fn waiting_writes(server: &Server) -> Vec<(ConnId, StreamId)> {
     server.waiting_writes()

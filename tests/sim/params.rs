@@ -165,6 +165,8 @@ pub struct Params {
     /// picks values large enough that snapshot chunks need not wait for each disk write. Such waits are slow, because
     /// the leader resends a chunk that was not accepted only two heartbeats later.
     pub snapshot_dirty_bytes: u64,
+    /// Whether a light load postpones checkpoints, as in production. Most runs would then end before their first periodic one.
+    pub postpones_checkpoints: bool,
     /// Whether members briefly delay a log write, so that it can include the next requests of clients that have just
     /// got a response.
     pub holds_writes: bool,
@@ -270,6 +272,7 @@ impl Params {
             observers: calls.below(candidates + 1),
             large_from_us: calls.one_in(20).then(|| calls.below(faulty_us / 2 + 1)),
             replay_dirty_bytes: random.pick(&[256 << 10, 1 << 20, REPLAY_DIRTY_BYTES]),
+            postpones_checkpoints: seed % 10 == 4,
             holds_writes: random.one_in(2),
             snapshot_dirty_bytes: random.pick(&[256 << 10, 1 << 20, SNAPSHOT_DIRTY_BYTES]),
             older: releases.pick(&[0, 0, 300, 1_000]),

@@ -34,8 +34,15 @@ const EXTRA_BYTES_MAX: u64 = 768 << 20;
 /// How many more bytes of pages may get dirty after the server has begun to throttle writes. This margin is for
 /// open proposals, for a few cheap writes, and for proposals that other members forward.
 const OVERRUN_BYTES: u64 = 24 << 20;
-/// Maximum time that a changed store waits for its next checkpoint, however few pages are dirty.
+/// Time between two checkpoints of a changed store, unless its load is heavy or light.
 const INTERVAL_MS: u64 = 10_000;
+/// Under a light load, a checkpoint comes up to this much later. It would write the same few pages each time, which adds
+/// up to as many bytes as the log writes.
+const POSTPONED_MS_MAX: u64 = 170_000;
+/// The load is light while log replay would have less than this many bytes of entries, and of pages to load.
+const LIGHT_BYTES: u64 = 8 << 20;
+/// The same for the cost of applying those entries. Small entries can be expensive without changing any page.
+const LIGHT_COST: u64 = 100_000_000;
 /// A checkpoint begins once entries of this many bytes were applied since the last one began, and writes at full speed
 /// after half as many more. This limits the time and the memory of log replay. Dirty pages are no measure of it: an update that is stored as
 /// a difference dirties far fewer bytes than its entry has.
@@ -101,6 +108,14 @@ pub struct CheckpointPolicy {
     begun_mark: u64,
     /// Bytes of the entries that were applied since the most recent checkpoint began.
     applied_bytes: u64,
+    /// The cost of applying those entries.
+    applied_cost: u64,
+    /// When the last entry was applied.
+    applied_ms: u64,
+    /// Whether a compaction has freed pages since the most recent checkpoint began. Only checkpoints make them reusable.
+    has_compacted: bool,
+    /// Only tests use a value other than [`POSTPONED_MS_MAX`].
+    pub postponed_ms_max: u64,
     /// Whether the running checkpoint writes mostly newly allocated pages, rather than modified copies of pages on
     /// disk.
     writes_new_pages: bool,
@@ -141,6 +156,10 @@ impl CheckpointPolicy {
             hurry_mark: 0,
             begun_mark: 0,
             applied_bytes: 0,
+            applied_cost: 0,
+            applied_ms: 0,
+            has_compacted: false,
+            postponed_ms_max: POSTPONED_MS_MAX,
             writes_new_pages: true,
             replay_bytes: None,
             extra_max: 0,
@@ -168,9 +187,15 @@ impl CheckpointPolicy {
                     + self.respilled_bytes.min(self.memory.limit_bytes / RESPILLED_SHARE)
     }
 
-    /// Records that entries of `bytes` bytes were applied.
-    pub fn applied(&mut self, bytes: usize) {
+    /// Records that entries of `bytes` bytes were applied at this `cost`.
+    pub fn applied(&mut self, bytes: usize, cost: u64, now_ms: u64) {
         self.applied_bytes += bytes as u64;
+        self.applied_cost += cost;
+        self.applied_ms = now_ms;
+    }
+
+    pub fn compacted(&mut self) {
+        self.has_compacted = true;
     }
 
     /// Sets how much memory the process may use. A large store may use up to an eighth of it for extra dirty pages.
@@ -388,7 +413,7 @@ impl CheckpointPolicy {
         // This checkpoint covers only the tickets issued so far. Later ones wait for the next checkpoint.
         self.begun = self.wanted;
         self.begun_mark = store.committed_mark();
-        self.applied_bytes = 0;
+        (self.applied_bytes, self.applied_cost, self.has_compacted) = (0, 0, false);
         self.writes_new_pages = is_mostly_new(store);
         self.extra_at_begin = self.extra(store);
         store.set_kept_bytes_min(self.memory.share(KEPT_BYTES_MIN));
@@ -415,9 +440,19 @@ impl CheckpointPolicy {
         let many = dirty >= self.replay_bytes.map_or(begin, |it| self.memory.share(it).min(begin))
             || self.applied_bytes >= self.memory.share(REPLAY_BYTES)
             || self.keeps_too_much(store);
-        self.demanded
-            || (changed
-                && (many || is_low_on_space || self.is_urgent(store) || now_ms >= self.due_ms))
+        let is_time = now_ms >= self.periodic_ms(store);
+        self.demanded || (changed && (many || is_low_on_space || self.is_urgent(store) || is_time))
+    }
+
+    /// The time of the next checkpoint, unless there is a reason for an earlier one. A light load postpones it only while the
+    /// entries keep coming.
+    fn periodic_ms(&self, store: &Store) -> u64 {
+        let is_light = self.applied_bytes.max(store.dirty_bytes()) < LIGHT_BYTES
+            && self.applied_cost < LIGHT_COST
+            && !self.has_compacted
+            && !store.is_short_of_space();
+        let latest_ms = self.due_ms + if is_light { self.postponed_ms_max } else { 0 };
+        (self.applied_ms + INTERVAL_MS).clamp(self.due_ms, latest_ms)
     }
 
     fn pace(&mut self, store: &Store, now_ms: u64, idle: bool) {
@@ -483,7 +518,7 @@ impl CheckpointPolicy {
         let due = if self.demanded || (changed && self.is_urgent(store)) {
             0
         } else if changed {
-            self.due_ms
+            self.periodic_ms(store)
         } else {
             u64::MAX
         };

@@ -262,6 +262,7 @@ impl Node {
             self.background.compaction_probed = ahead;
         }
         self.background.compaction_probed -= changes;
+        self.background.checkpoint.compacted();
         self.applier.compact_step(changes)?;
         self.applier.commit()?;
         Ok(true)
@@ -328,6 +329,11 @@ impl Node {
     #[cfg(any(test, feature = "internals"))]
     pub(crate) fn set_spill_bytes(&mut self, bytes: u64) {
         self.background.checkpoint.spill_bytes = bytes;
+    }
+
+    #[cfg(feature = "internals")]
+    pub(crate) fn never_postpone_checkpoints(&mut self) {
+        self.background.checkpoint.postponed_ms_max = 0;
     }
 
     pub(crate) fn memory_budget(&self) -> MemoryBudget {

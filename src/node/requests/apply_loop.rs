@@ -17,7 +17,7 @@ impl Node {
         output: &mut Output,
     ) -> Result<bool, Corruption> {
         self.applier.free_garbage();
-        let (mut applied, mut bytes) = (0, 0);
+        let (mut applied, mut bytes, mut total_cost) = (0, 0, 0);
         let mut cost_max = self.applier.store.cost() + self.requests.batch_cost;
         let bytes_max =
             APPLY_BYTES_MAX * self.requests.batch_cost as usize / APPLY_COST_MAX as usize;
@@ -88,11 +88,12 @@ impl Node {
             let estimate = self.applier.store.cost() - cost;
             let excess = lap.excess(estimate);
             cost_max = cost_max.saturating_sub(excess);
+            total_cost += earlier + estimate;
             self.report_outcome(outcome, (earlier + estimate + excess, entry.index.0), output);
         }
         if applied > 0 {
             self.background.loaded(now_ms);
-            self.background.checkpoint.applied(bytes);
+            self.background.checkpoint.applied(bytes, total_cost, now_ms);
             // Commit once per batch, not per entry. The applied index is part of the same transaction.
             // A suspended entry has committed those before it.
             if !self.applier.store.is_suspended() {

@@ -146,9 +146,9 @@ fn writers_wait_if_the_log_gets_far_ahead_of_the_checkpoint() {
     fixture.run(false);
     fixture.now_ms = SPREAD_MS / 2;
     assert_eq!(fixture.run(false), 4);
-    fixture.policy.applied(REPLAY_BYTES as usize / 8 * 9);
+    fixture.policy.applied(REPLAY_BYTES as usize / 8 * 9, 0, 0);
     assert!(!fixture.is_choked());
-    fixture.policy.applied(REPLAY_BYTES as usize / 4);
+    fixture.policy.applied(REPLAY_BYTES as usize / 4, 0, 0);
     assert!(fixture.is_choked());
     fixture.run(false);
     assert!(!fixture.is_choked());
@@ -199,14 +199,14 @@ fn limit_on_dirty_pages_never_falls_during_a_checkpoint() {
 fn long_log_starts_and_speeds_up_a_checkpoint_with_few_dirty_pages() {
     let mut fixture = Fixture::new();
     fixture.write(8);
-    fixture.policy.applied(REPLAY_BYTES as usize - 1);
+    fixture.policy.applied(REPLAY_BYTES as usize - 1, 0, 0);
     fixture.run(false);
     assert!(!fixture.store.checkpoint_running());
-    fixture.policy.applied(1);
+    fixture.policy.applied(1, 0, 0);
     assert_eq!(fixture.run(false), 0);
-    fixture.policy.applied(REPLAY_BYTES as usize / 4);
+    fixture.policy.applied(REPLAY_BYTES as usize / 4, 0, 0);
     assert_eq!(fixture.run(false), 4);
-    fixture.policy.applied(REPLAY_BYTES as usize / 4);
+    fixture.policy.applied(REPLAY_BYTES as usize / 4, 0, 0);
     fixture.run(false);
     assert!(fixture.store.is_durable());
 }
@@ -500,4 +500,48 @@ fn checkpoint_that_fits_in_the_file_succeeds_on_a_full_disk() {
     fixture.run(true);
     assert_eq!(fixture.store.durable_mark(), fixture.mark);
     assert_eq!(fixture.store.file_len(), file);
+}
+
+/// Applies a small entry every 200 ms for `seconds`, and lets `also` add to each one. Returns the seconds in which
+/// checkpoints were made.
+fn checkpoints_of_light_load(seconds: u64, mut also: impl FnMut(&mut Fixture)) -> Vec<u64> {
+    let (mut fixture, mut made) = (Fixture::new(), Vec::new());
+    for now_ms in (200..=400_000).step_by(200) {
+        fixture.now_ms = now_ms;
+        if now_ms <= seconds * 1_000 {
+            fixture.mark += 1;
+            fixture.store.put(Tree(0), b"lease", &[7; 500], false).unwrap();
+            fixture.store.commit(fixture.mark);
+            fixture.policy.applied(500, 2_000, now_ms);
+            also(&mut fixture);
+        }
+        let (begun, deadline_ms) =
+            (fixture.policy.begun_mark, fixture.policy.next_deadline(&fixture.store, now_ms));
+        fixture.run(true);
+        if fixture.policy.begun_mark > begun {
+            assert!(deadline_ms <= now_ms, "nothing would have woken the member");
+            made.push(now_ms / 1_000);
+        }
+    }
+    made
+}
+
+#[test]
+fn light_load_postpones_checkpoints_until_it_ends_or_for_three_minutes() {
+    assert_eq!(checkpoints_of_light_load(400, |_| {}), [180, 360]);
+    assert_eq!(checkpoints_of_light_load(25, |_| {}), [35]);
+}
+
+#[test]
+fn checkpoint_is_not_postponed_if_replay_would_be_long_or_pages_wait_to_be_reused() {
+    let reasons: [fn(&mut Fixture); 4] = [
+        |it| it.policy.applied(LIGHT_BYTES as usize, 0, it.now_ms),
+        |it| it.policy.applied(0, LIGHT_COST, it.now_ms),
+        |it| it.write(LIGHT_BYTES as usize / MIB),
+        |it| it.policy.compacted(),
+    ];
+    for reason in reasons {
+        let once = |it: &mut Fixture| _ = (it.now_ms == 30_000).then(|| reason(it));
+        assert_eq!(checkpoints_of_light_load(400, once), [30, 210, 390]);
+    }
 }
