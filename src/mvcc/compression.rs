@@ -32,7 +32,7 @@ pub(crate) const TREE: Tree = BASES;
 
 /// Minimum length in bytes of a value that is stored compressed. A shorter one hardly saves what its base costs.
 const VALUE_BYTES_MIN: usize = 512;
-/// A value is stored compressed only if that saves at least one part in this many.
+/// A value is stored compressed only if that saves at least one part in this many, or if its updates are likely to.
 const SAVED_SHARE_MIN: usize = 8;
 /// Limits how many updates share a base. An update starts a new base if its difference, multiplied by the number of
 /// updates since the old base, exceeds this many times the base's stored size. So a large early change is not stored
@@ -136,8 +136,8 @@ pub(super) fn may_help(value: &[u8]) -> bool {
         && !lz4::looks_random(value)
 }
 
-/// Stores a put under its `revision`, with a compressed value. Returns false and stores nothing if the value is small
-/// or does not compress.
+/// Stores a put under its `revision`, with a compressed value. Returns false and stores nothing if the value is small,
+/// or neither compresses nor resembles the key's previous value.
 pub(super) fn write(
     store: &mut Store,
     revision: Revision,
@@ -151,7 +151,11 @@ pub(super) fn write(
     let descriptor = match as_difference(store.view(), record) {
         Some(descriptor) => descriptor,
         None => {
-            let Some(compressed) = lz4::compress(None, value, compressed_bytes_max(value)) else {
+            let is_useful = |compressed: &Vec<u8>| {
+                compressed.len() <= compressed_bytes_max(value)
+                    || resembles_previous(store.view(), record) == Some(true)
+            };
+            let Some(compressed) = lz4::compress(None, value, usize::MAX).filter(is_useful) else {
                 return Ok(false);
             };
             let chunks = chunks::append(store, BASES, revision, &compressed)?;
@@ -169,9 +173,7 @@ pub(super) fn write(
 /// A base that cannot be read counts as missing, so that a key with a corrupt value can still be overwritten. Reads and
 /// the scrubber report the corruption.
 fn as_difference(view: View<'_>, record: &NewRecord<'_>) -> Option<Vec<u8>> {
-    // The predecessor of a new key is a tombstone.
-    let prev = record.prev.filter(|_| record.kv.version > 1)?;
-    let prev = Descriptor::of(&Record::decode(view.get(REV, &prev.to_bytes()).ok()??)?)?;
+    let prev = Descriptor::of(&previous(view, record)?.1)?;
     let (base, updates) = (prev.base, prev.updates.checked_add(1)?);
     let value = record.kv.value;
     // A short value must not keep a long base from being removed.
@@ -186,6 +188,26 @@ fn as_difference(view: View<'_>, record: &NewRecord<'_>) -> Option<Vec<u8>> {
     let difference =
         lz4::compress(Some(&dictionary), value, by_base.min(compressed_bytes_max(value)))?;
     Some(Descriptor { base, updates, lease: record.kv.lease, difference: &difference }.encode())
+}
+
+/// Whether a put would shrink to half as a difference from the key's previous value. Its next update probably will too, so
+/// it is worth a base even if it does not compress alone, as hex or base64 text does not.
+fn resembles_previous(view: View<'_>, record: &NewRecord<'_>) -> Option<bool> {
+    let (revision, prev) = previous(view, record)?;
+    let (prev, value) = (Stored::new(view, revision, &prev), record.kv.value);
+    // Reading a much longer value could cost far more than the put itself.
+    if prev.encoded_len() > 2 * (record.kv.key.len() + value.len()) {
+        return Some(false);
+    }
+    view.charge(COMPRESSION_COST * value.len() as u64);
+    Some(lz4::compress(Some(&prev.value().ok()?), value, value.len() / 2).is_some())
+}
+
+/// The previous put of a put's key, if there is one that can be read.
+fn previous<'a>(view: View<'a>, record: &NewRecord<'_>) -> Option<(Revision, Record<'a>)> {
+    // The predecessor of a new key is a tombstone.
+    let revision = record.prev.filter(|_| record.kv.version > 1)?;
+    Some((revision, Record::decode(view.get(REV, &revision.to_bytes()).ok()??)?))
 }
 
 fn compressed_bytes_max(value: &[u8]) -> usize {

@@ -3,7 +3,7 @@
 
 use super::compression;
 use super::error::MvccError;
-use super::keys::{BASES, End, Interval, KeyBuf};
+use super::keys::{End, Interval, KeyBuf};
 use super::merge_sort::Row;
 use super::reader::{MessageLookup, Reader};
 use super::revision::{REVISION_LEN, Revision};
@@ -25,6 +25,7 @@ pub struct ResidencyProbe<'a> {
     bytes: u64,
     keys_max: u64,
     bytes_max: u64,
+    compresses: bool,
 }
 
 impl<'a> ResidencyProbe<'a> {
@@ -36,7 +37,13 @@ impl<'a> ResidencyProbe<'a> {
     /// visits up to `keys_max` keys and `bytes_max` bytes. If a value is not in memory, the byte limit is raised, so
     /// that one disk load serves many steps.
     pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> ResidencyProbe<'a> {
-        ResidencyProbe { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
+        let bytes_max = bytes_max as u64;
+        ResidencyProbe { reader, keys: 0, bytes: 0, keys_max, bytes_max, compresses: true }
+    }
+
+    /// Says whether puts compress their values, which is the default.
+    pub(crate) fn compressing(self, compresses: bool) -> ResidencyProbe<'a> {
+        ResidencyProbe { compresses, ..self }
     }
 
     /// Does a dry run of reading the changes from revision `from` on, to find the store pages that are not in memory.
@@ -87,10 +94,9 @@ impl<'a> ResidencyProbe<'a> {
     }
 
     pub fn put(&mut self, request: &PutRequest) {
-        // A put that is stored as a difference reads the base of the previous value.
-        let may_read_base =
-            self.reader.view.entries(BASES) > 0 && compression::may_help(&request.value);
-        let values = request.prev_kv || request.ignore_value || may_read_base;
+        // A put that may be stored as a difference reads the previous value, or its base.
+        let may_compare = self.compresses && compression::may_help(&request.value);
+        let values = request.prev_kv || request.ignore_value || may_compare;
         let _ = self.read(Interval::new(&request.key, b""), 0, 0, values);
     }
 

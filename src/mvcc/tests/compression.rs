@@ -62,13 +62,44 @@ fn small_update_takes_little_space_at_any_value_size() {
 #[test]
 fn small_huge_and_incompressible_values_are_stored_as_without_compression() {
     let mut random = Random::new(2);
-    let letters = random.bytes(9_000).iter().map(|byte| b'0' + byte % 64).collect();
+    let letters = noise(&mut random, 9_000, 64);
     let huge = vec![0; COMPRESSED_VALUE_BYTES_MAX + 1];
     for value in [random.document(500), random.bytes(9_000), letters, huge] {
         let (mut on, mut off) = (compressing(), Fixture::new());
         [&mut on, &mut off].into_iter().for_each(|fixture| _ = put(fixture, &value));
         assert_eq!((bases(&on), on.store.entry_bytes()), (0, off.store.entry_bytes()));
     }
+}
+
+/// Text that lz4 cannot shrink, from an alphabet of this size.
+fn noise(random: &mut Random, len: usize, alphabet: u8) -> Vec<u8> {
+    random.bytes(len).iter().map(|byte| b'0' + byte % alphabet).collect()
+}
+
+#[test]
+fn similar_versions_of_hex_or_base64_text_are_stored_as_differences() {
+    for (len, alphabet) in [(5_000, 16), (5_000, 64), (100_000, 64)] {
+        let (mut fixture, mut random) = (compressing(), Random::new(11));
+        let (mut value, mut revision) = (noise(&mut random, len, alphabet), 0);
+        for _ in 0..500 {
+            let at = random.index(len - 8);
+            value[at..at + 8].copy_from_slice(&noise(&mut random, 8, alphabet));
+            revision = put(&mut fixture, &value);
+        }
+        let bytes = fixture.store.entry_bytes() as usize;
+        assert!(bytes < 500 * len / 6, "{bytes} bytes for versions of {len}");
+        fixture.compact_fully(revision);
+        fixture.reopen();
+        assert!(fixture.get("k").unwrap().value == value);
+        assert_eq!(bases(&fixture), 1);
+    }
+}
+
+#[test]
+fn unrelated_versions_of_text_that_does_not_compress_get_no_base() {
+    let (mut fixture, mut random) = (compressing(), Random::new(12));
+    (0..20).for_each(|_| _ = put(&mut fixture, &noise(&mut random, 5_000, 64)));
+    assert_eq!(bases(&fixture), 0);
 }
 
 #[test]

@@ -82,11 +82,11 @@ impl Node {
         since_ms: u64,
         request: impl FnOnce(&mut ResidencyProbe<'_>),
     ) -> Option<u64> {
-        let now_ms = self.now_ms;
+        let (now_ms, compresses) = (self.now_ms, self.may_compress());
         self.load_missing(since_ms, |applier| {
             // A probe decides only what is prefetched, so it may trust what a client's read would trust.
             let reader = applier.mvcc.reader(applier.store.view()).trusting(now_ms);
-            request(&mut ResidencyProbe::new(reader))
+            request(&mut ResidencyProbe::new(reader).compressing(compresses))
         })
     }
 
