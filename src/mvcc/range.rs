@@ -264,6 +264,10 @@ impl<'a> Reader<'a> {
             if query.exceeds_bounds(entry.meta.value_len) {
                 return Ok(Found::over_budget());
             }
+            // The second key is the sample, so that a range with a single key is not scanned twice.
+            if written == 1 && self.is_too_long(query, query.written_len(&entry))? {
+                return Ok(Found::over_budget());
+            }
             batch.add(query, &entry, out)?;
             if written == PAGE_SAMPLE_KEYS && query.limit <= KEYS_AT_ONCE_MAX {
                 // A page of a list is usually full, so reserve its size now instead of growing the buffer repeatedly.
@@ -291,6 +295,25 @@ impl<'a> Reader<'a> {
         let seen = if more { Seen::AtLeast(seen) } else { Seen::All(seen) };
         let (steps, rest) = (scan.steps, scan.rest()?);
         Ok(Found { seen, more, written, last, steps, rest, over_budget: false })
+    }
+
+    /// Whether the index alone shows that the response exceeds its bounds. Otherwise the caller would copy and decompress
+    /// values up to the bounds, only to drop them. That is checked only if a key of `sample_len` bytes makes it likely.
+    fn is_too_long(&self, query: &Query<'_>, sample_len: usize) -> Result<bool, MvccError> {
+        let expected = sample_len.saturating_mul(query.limit as usize);
+        if sample_len < LONG_ENTRY_BYTES || expected <= query.bounds.bytes || query.is_page() {
+            return Ok(false);
+        }
+        let steps = (query.bounds.bytes / LONG_ENTRY_BYTES) as u64 + 1;
+        let mut scan = self.scan(query.interval, query.revision).limited(steps);
+        let (mut keys, mut bytes) = (0, 0);
+        while keys < query.limit && bytes <= query.bounds.bytes && scan.next()? {
+            let entry = scan.entry()?;
+            if query.filter.admits(&entry) {
+                (keys, bytes) = (keys + 1, bytes + query.written_len(&entry));
+            }
+        }
+        Ok(bytes > query.bounds.bytes)
     }
 
     fn sorted(&self, query: &Query<'_>, sort: Sort, out: &mut Vec<u8>) -> Result<Found, MvccError> {
@@ -380,6 +403,8 @@ pub(super) const KEYS_AT_ONCE_MAX: u64 = 10_000;
 /// Number of keys after which a range request with a limit estimates the size of its whole response, and reserves that
 /// much buffer space.
 const PAGE_SAMPLE_KEYS: u64 = 32;
+/// From this length on, a key-value pair costs many times as much to copy as to find in the index.
+const LONG_ENTRY_BYTES: usize = 2 << 10;
 /// The cost of comparing and moving two keys in a sort.
 const COMPARISON_COST: u64 = 10;
 /// Maximum total bytes of values that are compared in one call when a range response is sorted by value.

@@ -241,3 +241,25 @@ fn long_values_that_differ_only_at_the_end_are_sorted_by_value() {
     let response = RangeResponse::decode(&response.whole(&fixture.reader()).unwrap()[..]).unwrap();
     assert!(response.kvs.iter().map(|kv| kv.value[text.len()]).eq(0..10));
 }
+
+#[test]
+fn list_that_exceeds_its_bounds_is_given_up_before_its_values_are_decompressed() {
+    let (mut fixture, mut random) = (compressing(), Random::new(13));
+    for key in 0..200 {
+        let (key, value) = (vec![b'k', key].into(), random.document(8_000).into());
+        fixture.put_request(&PutRequest { key, value, ..Default::default() }).unwrap();
+    }
+    let list = |limit, bytes_max| {
+        let request =
+            RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..Default::default() };
+        let (before, mut out) = (fixture.store.cost(), Vec::new());
+        let outcome = fixture.reader().range_up_to(&request, bytes_max, &mut out).unwrap();
+        (outcome.map(|_| out.len()), fixture.store.cost() - before)
+    };
+    for limit in [0, 100] {
+        let (Some(len), whole_cost) = list(limit, usize::MAX) else { panic!("no bounds") };
+        assert_eq!(list(limit, len).0, Some(len));
+        let (refused, cost) = list(limit, len - 1);
+        assert!(refused.is_none() && cost < whole_cost / 20, "{cost} of {whole_cost}");
+    }
+}
