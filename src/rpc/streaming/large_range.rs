@@ -211,7 +211,7 @@ impl Producer for RangeProducer {
         }
         let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
         // The last key exceeds `bytes_max`, usually by less than this margin.
-        let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
+        let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 4);
         let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
         // Charge for the keys visited too, because a slice can be slow although it writes little.
         let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST);
