@@ -16,7 +16,7 @@
 //!   base is removed with the first version whose successor does not use it.
 //! - Compression is local to a member. It changes no response, hash or backup.
 
-use std::borrow::Cow;
+use smallvec::SmallVec;
 
 use super::error::MvccError;
 use super::keys::{BASES, REV};
@@ -24,7 +24,7 @@ use super::record::{COMPRESSED_VALUE_BYTES_MAX, NewRecord, Record, Rest, int_len
 use super::revision::Revision;
 use super::stored::Stored;
 use super::wire::{put_varint, take_varint};
-use super::{chunks, lz4};
+use super::{chunks, lz4, scratch};
 use crate::store::{Store, Tree, View};
 
 /// The tree that holds the bases. A member that expands all records has no use for it.
@@ -41,6 +41,9 @@ const REPEATED_BASES_MAX: usize = 4;
 
 /// The cost of compressing one byte. Decompressing it costs one unit.
 const COMPRESSION_COST: u64 = 2;
+
+/// The compressed bytes of a base, as they are stored.
+type Chunks<'a> = SmallVec<[&'a [u8]; 4]>;
 
 /// A compressed value in the BASES tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,21 +115,26 @@ impl Base {
     }
 
     /// Reads the base's compressed bytes.
-    fn read(self, view: View<'_>, reads_ahead: bool) -> Result<Cow<'_, [u8]>, MvccError> {
-        let mut parts = smallvec::SmallVec::<[&[u8]; 4]>::new();
+    fn read(self, view: View<'_>, reads_ahead: bool) -> Result<Chunks<'_>, MvccError> {
+        let mut parts = Chunks::new();
         chunks::visit(view, (BASES, self.revision, self.chunks), reads_ahead, &mut |chunk| {
             parts.push(chunk)
         })?;
-        Ok(match parts[..] {
-            [only] => only.into(),
-            _ => parts.concat().into(),
-        })
+        Ok(parts)
     }
 
-    /// Decompresses the bytes that [`Base::read`] has returned, as far as the first `len` bytes of an update need them.
-    fn decompress(self, compressed: &[u8], len: usize) -> Option<Vec<u8>> {
-        let mut value = vec![0; lz4::base_beginning_len(len, self.value_len)];
-        lz4::decompress(None, compressed, &mut value).map(|()| value)
+    /// Decompresses the bytes that [`Base::read`] has returned, as far as the first `len` bytes of an update need them, and
+    /// lends them to `work`.
+    fn decompressed<T>(
+        self,
+        chunks: &Chunks<'_>,
+        len: usize,
+        work: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Option<T> {
+        scratch::with(lz4::base_beginning_len(len, self.value_len), |value| {
+            scratch::joined(chunks, |compressed| lz4::decompress(None, compressed, value))?;
+            work(value)
+        })
     }
 }
 
@@ -180,13 +188,13 @@ fn as_difference(view: View<'_>, record: &NewRecord<'_>) -> Option<Vec<u8>> {
     if base.value_len > 2 * value.len() {
         return None;
     }
-    let compressed = base.read(view, false).ok()?;
-    let by_base =
-        (compressed.len() / 2).min(compressed.len() * REPEATED_BASES_MAX / updates as usize);
-    let dictionary = base.decompress(&compressed, value.len())?;
-    view.charge(dictionary.len() as u64);
-    let difference =
-        lz4::compress(Some(&dictionary), value, by_base.min(compressed_bytes_max(value)))?;
+    let chunks = base.read(view, false).ok()?;
+    let stored: usize = chunks.iter().map(|chunk| chunk.len()).sum();
+    let by_base = (stored / 2).min(stored * REPEATED_BASES_MAX / updates as usize);
+    let difference = base.decompressed(&chunks, value.len(), |dictionary| {
+        view.charge(dictionary.len() as u64);
+        lz4::compress(Some(dictionary), value, by_base.min(compressed_bytes_max(value)))
+    })?;
     Some(Descriptor { base, updates, lease: record.kv.lease, difference: &difference }.encode())
 }
 
@@ -219,7 +227,7 @@ pub(super) struct Compressed<'a> {
     descriptor: Descriptor<'a>,
     pub value_len: usize,
     /// The compressed bytes of the base.
-    base: Cow<'a, [u8]>,
+    base: Chunks<'a>,
     view: View<'a>,
 }
 
@@ -247,11 +255,12 @@ impl<'a> Compressed<'a> {
         let base_len =
             if difference.is_empty() { 0 } else { lz4::base_beginning_len(len, base.value_len) };
         self.view.charge((base_len + len) as u64);
+        let value = &mut out[start..];
         let expanded = match difference {
-            [] => lz4::decompress(None, &self.base, &mut out[start..]),
-            _ => base
-                .decompress(&self.base, len)
-                .and_then(|base| lz4::decompress(Some(&base), difference, &mut out[start..])),
+            [] => scratch::joined(&self.base, |base| lz4::decompress(None, base, value)),
+            _ => base.decompressed(&self.base, len, |base| {
+                lz4::decompress(Some(base), difference, value)
+            }),
         };
         expanded.ok_or_else(malformed)
     }

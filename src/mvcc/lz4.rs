@@ -11,6 +11,8 @@
 
 use lz4_flex::block;
 
+use super::scratch;
+
 /// Bytes of the value that one block covers if the value is compressed alone.
 const BLOCK_BYTES: usize = 32 << 10;
 /// Bytes of the value that one block of a difference covers.
@@ -41,17 +43,17 @@ pub fn looks_random(value: &[u8]) -> bool {
 pub fn compress(base: Option<&[u8]>, value: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     for (number, part) in value.chunks(block_bytes(base)).enumerate() {
-        let start = out.len() + size_of::<u16>();
-        out.resize(start + block::get_maximum_output_size(part.len()), 0);
-        let len = match base {
-            Some(base) => {
-                block::compress_into_with_dict(part, &mut out[start..], dictionary(base, number))
-            }
-            None => block::compress_into(part, &mut out[start..]),
-        };
-        let len = u16::try_from(len.ok()?).ok()?;
-        out[start - size_of::<u16>()..start].copy_from_slice(&len.to_le_bytes());
-        out.truncate(start + usize::from(len));
+        scratch::with(block::get_maximum_output_size(part.len()), |block| {
+            let len = match base {
+                Some(base) => block::compress_into_with_dict(part, block, dictionary(base, number)),
+                None => block::compress_into(part, block),
+            };
+            let len = u16::try_from(len.ok()?).ok()?;
+            out.reserve(size_of::<u16>() + usize::from(len));
+            out.extend_from_slice(&len.to_le_bytes());
+            out.extend_from_slice(&block[..len.into()]);
+            Some(())
+        })?;
         if out.len() > bytes_max {
             return None;
         }

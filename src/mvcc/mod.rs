@@ -52,6 +52,7 @@ mod record;
 mod residency_probe;
 mod response;
 mod revision;
+mod scratch;
 mod stored;
 mod txn;
 mod versions;
