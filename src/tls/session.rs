@@ -1,6 +1,6 @@
 //! One TLS connection, client or server side, without I/O: the caller passes bytes in and takes bytes out.
 
-use std::io::{Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::sync::Arc;
 
 use rustls::client::ClientConnection;
@@ -61,26 +61,40 @@ impl Session {
     /// Encrypts `plaintext` in place: afterwards the vector holds the TLS records to send. Panics if the handshake is
     /// not complete.
     pub fn seal(&mut self, plaintext: &mut Vec<u8>) -> Result<(), Error> {
-        assert!(
-            !self.connection.is_handshaking(),
-            "no data is sent before the handshake is complete"
-        );
-        let written = self.connection.writer().write_all(plaintext);
-        written.map_err(|error| Error::General(error.to_string()))?;
-        // Reuse the buffer: without a buffer limit, rustls has taken all of the plaintext.
+        self.encrypt(&[IoSlice::new(plaintext)])?;
         plaintext.clear();
         self.take_output(plaintext);
         Ok(())
     }
 
-    /// Appends pending TLS output, such as handshake messages and alerts, to `out`.
-    pub fn take_output(&mut self, out: &mut Vec<u8>) {
+    /// Encrypts `parts`, which share records, and adds those to the pending output. Panics if the handshake is not complete.
+    pub(crate) fn encrypt(&mut self, parts: &[IoSlice<'_>]) -> Result<(), Error> {
+        assert!(
+            !self.connection.is_handshaking(),
+            "no data is sent before the handshake is complete"
+        );
+        // Without a buffer limit, rustls takes less only if the session can carry no more.
+        match self.connection.writer().write_vectored(parts) {
+            Ok(taken) if taken == parts.iter().map(|part| part.len()).sum::<usize>() => Ok(()),
+            Ok(_) => Err(Error::EncryptError),
+            Err(error) => Err(Error::General(error.to_string())),
+        }
+    }
+
+    /// Writes the pending output to `out`. After an error, the rest stays pending.
+    pub(crate) fn write_output(&mut self, out: &mut dyn Write) -> io::Result<()> {
         while self.connection.wants_write() {
-            // Writing to a `Vec` is not expected to fail.
-            if self.connection.write_tls(out).is_err() {
-                return;
+            if self.connection.write_tls(out)? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
             }
         }
+        Ok(())
+    }
+
+    /// Appends pending TLS output, such as handshake messages and alerts, to `out`.
+    pub fn take_output(&mut self, out: &mut Vec<u8>) {
+        // Writing to a `Vec` does not fail.
+        let _ = self.write_output(out);
     }
 
     /// Queues the `close_notify` alert. No more data may be encrypted with `seal` afterwards.

@@ -174,6 +174,31 @@ fn etcdctl_works_over_mutual_tls() {
 }
 
 #[test]
+fn response_that_fills_the_socket_arrives_whole_over_tls() {
+    const VALUES: usize = 16;
+    let mut pki = Pki::new();
+    pki.issue("server", &Order::new("server", &["127.0.0.1"]));
+    let client = pki.issue("own", &Order::new("own", &[]));
+    let (client, server) = (pki.client(Some(&client)), start(Kind::Ringd, &pki.mutual()));
+    let post = |path: &str, body: String, pause_ms: u64| {
+        let socket = TcpStream::connect(server.client).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut stream = dial(client.config(), "127.0.0.1", socket).unwrap();
+        let head = format!("POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close");
+        write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        stream.flush().unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(pause_ms));
+        std::io::read_to_string(stream).unwrap()
+    };
+    let value = "Z".repeat(1 << 20);
+    for letter in ('a'..='z').take(VALUES) {
+        post("/v3/kv/put", format!(r#"{{"key":"aaa{letter}","value":"{value}"}}"#), 0);
+    }
+    let list = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#.to_owned(), 1_000);
+    assert_eq!(list.bytes().filter(|byte| *byte == b'Z').count(), VALUES << 20);
+}
+
+#[test]
 fn client_certificate_common_name_authenticates_user() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));

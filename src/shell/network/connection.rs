@@ -18,11 +18,12 @@ use crate::shell::limits::{
     READ_WINDOW_MIN_BYTES,
 };
 use crate::shell::network::clients::Clients;
-use crate::shell::network::socket::{Sent, Socket};
+use crate::shell::network::socket::{SLICES, Sent, Socket};
 use crate::shell::network::tls::{self, ReadOutcome};
 use crate::shell::runtime::{self, notify::Notify};
 use crate::tls::Session;
 use futures_lite::future::yield_now;
+use smallvec::SmallVec;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
@@ -86,13 +87,17 @@ impl Connection {
         &self.socket
     }
 
-    /// Sends as much of `data` as possible without blocking. With TLS, `data` is first encrypted in place, so the byte
-    /// count of a partial send ([`Sent::Part`]) refers to the encrypted data.
+    /// Sends as much of `data` as possible without blocking. With TLS, a partial send ([`Sent::Part`]) replaces
+    /// `data` with encrypted bytes, to which its count refers.
     pub fn send(&self, data: &mut IoVectors) -> Sent {
-        if let Some(session) = &self.session
-            && session.borrow_mut().seal(data.flatten()).is_err()
-        {
-            return Sent::Failed;
+        if let Some(session) = &self.session {
+            let (session, mut parts) = (&mut *session.borrow_mut(), SmallVec::<[_; SLICES]>::new());
+            data.io_slices(0, &mut parts);
+            let sent = self.socket.send_encrypted(session, &parts);
+            drop(parts);
+            data.clear();
+            session.take_output(data.flatten());
+            return sent;
         }
         match data.as_slice() {
             Some(data) => self.socket.send(data),

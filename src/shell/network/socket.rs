@@ -5,11 +5,12 @@ use crate::h2::IoVectors;
 use crate::shell::limits::{READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES};
 use crate::shell::network::hosts::HostGuard;
 use crate::shell::runtime::net::Stream;
+use crate::tls::Session;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 use socket2::{SockAddr, SockRef};
 use std::cell::RefCell;
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use std::task::{Context, Poll};
 
 /// Maximum number of `IoSlice`s in one vectored send. This is enough for `FLUSH_BYTES_MAX` bytes of full-size HTTP/2
 /// frames and their headers. The kernel allows 1,024.
-const SLICES: usize = 96;
+pub(super) const SLICES: usize = 96;
 
 #[derive(Debug)]
 pub struct Socket {
@@ -47,6 +48,34 @@ pub enum Sent {
     /// Only this many bytes were sent before the socket was full.
     Part(usize),
     Failed,
+}
+
+/// Writes to a socket without blocking.
+struct Writer<'a>(&'a Socket);
+
+impl Write for Writer<'_> {
+    fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        // SAFETY: `stream` keeps the descriptor open as long as the socket lives, which the borrow does not outlive.
+        let fd = unsafe { BorrowedFd::borrow_raw(self.0.fd) };
+        let (socket, flags) = (SockRef::from(&fd), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
+        loop {
+            let sent = match parts {
+                [only] => socket.send_with_flags(only, flags),
+                _ => socket.send_vectored_with_flags(parts, flags),
+            };
+            if !sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
+                return sent;
+            }
+        }
+    }
+
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(data)])
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Counted {
@@ -113,23 +142,10 @@ impl Socket {
     pub fn send(&self, data: &[u8]) -> Sent {
         let mut done = 0;
         while let Some(rest) = data.get(done..).filter(|rest| !rest.is_empty()) {
-            // SAFETY: `rest` is valid for its length, and the descriptor is open as long as
-            // `stream` lives, which is as long as `self`.
-            let sent = unsafe {
-                libc::send(
-                    self.fd,
-                    rest.as_ptr().cast(),
-                    rest.len(),
-                    libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL,
-                )
-            };
-            match usize::try_from(sent) {
+            match Writer(self).write(rest) {
                 Ok(sent) => done += sent,
-                Err(_) => match io::Error::last_os_error().kind() {
-                    io::ErrorKind::WouldBlock => return Sent::Part(done),
-                    io::ErrorKind::Interrupted => {}
-                    _ => return Sent::Failed,
-                },
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Sent::Part(done),
+                Err(_) => return Sent::Failed,
             }
         }
         Sent::All
@@ -137,8 +153,6 @@ impl Socket {
 
     /// Like [`Socket::send`], but with vectored I/O, so that the chunks need not be copied into one buffer.
     pub fn send_vectored(&self, data: &IoVectors) -> Sent {
-        // SAFETY: `stream` keeps the descriptor open as long as `self` lives, which the borrow does not outlive.
-        let fd = unsafe { BorrowedFd::borrow_raw(self.fd) };
         let mut done = 0;
         loop {
             let mut slices: SmallVec<[IoSlice<'_>; SLICES]> = SmallVec::new();
@@ -148,15 +162,21 @@ impl Socket {
             else {
                 return Sent::All;
             };
-            let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-            match SockRef::from(&fd).send_vectored_with_flags(part, flags) {
+            match Writer(self).write_vectored(part) {
                 Ok(sent) => done += sent,
-                Err(error) => match error.kind() {
-                    io::ErrorKind::WouldBlock => return Sent::Part(done),
-                    io::ErrorKind::Interrupted => {}
-                    _ => return Sent::Failed,
-                },
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Sent::Part(done),
+                Err(_) => return Sent::Failed,
             }
+        }
+    }
+
+    /// Encrypts `parts`, and sends as much as possible without blocking. The records go to the kernel without a further copy.
+    /// After [`Sent::Part`], `session` has the rest as its output, and the count is 0.
+    pub(crate) fn send_encrypted(&self, session: &mut Session, parts: &[IoSlice<'_>]) -> Sent {
+        match session.encrypt(parts).map(|()| session.write_output(&mut Writer(self))) {
+            Ok(Ok(())) => Sent::All,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => Sent::Part(0),
+            _ => Sent::Failed,
         }
     }
 

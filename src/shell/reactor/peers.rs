@@ -294,14 +294,14 @@ impl Peer {
         if self.carries_messages.get() { &self.input } else { &reactor.clients.input }
     }
 
-    /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first.
+    /// Sends as much as possible without blocking. With TLS, a partial send replaces `data` with the encrypted rest.
     fn send(&self, data: &mut Vec<u8>) -> Sent {
-        if let Some(session) = &self.session
-            && session.borrow_mut().seal(data).is_err()
-        {
-            return Sent::Failed;
-        }
-        self.socket.send(data)
+        let Some(session) = &self.session else { return self.socket.send(data) };
+        let session = &mut *session.borrow_mut();
+        let sent = self.socket.send_encrypted(session, &[io::IoSlice::new(data)]);
+        data.clear();
+        session.take_output(data);
+        sent
     }
 
     /// Closes the connection gracefully, after all its output is sent.
