@@ -149,6 +149,38 @@ fn kubernetes_workload_takes_its_pods_from_recorded_writes() {
 }
 
 #[test]
+fn record_saves_the_history_since_the_last_compaction_and_new_writes() {
+    for kind in kinds() {
+        let (server, folder) = (Server::start(kind, &[]), tempfile::tempdir().unwrap());
+        let (endpoint, path) = (server.endpoint(), folder.path().join("writes"));
+        let ctl = |line: &str| {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_ringd"));
+            command.args(["ctl", "--endpoints", &endpoint]).args(line.split(' '));
+            assert!(command.output().unwrap().status.success(), "{line}");
+        };
+        ["put a/1 old", "put a/1 x", "compaction 3", "put b y", "del a/1"]
+            .into_iter()
+            .for_each(ctl);
+        let file = path.to_str().unwrap();
+        let args = ["record", file, "--endpoints", &endpoint, "--only-prefix", "a/", "-n", "3"];
+        let output = std::thread::scope(|scope| {
+            let recording = scope.spawn(|| bench(&args));
+            ["put a/2 zz", "put a/3 late"].into_iter().for_each(ctl);
+            recording.join().unwrap()
+        });
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "recorded 3 writes\n");
+        let expected =
+            b"\x03\0\0\0\x01\0\0\0a/1x\x03\0\0\0\xff\xff\xff\xffa/1\x03\0\0\0\x02\0\0\0a/2zz";
+        assert_eq!(std::fs::read(&path).unwrap(), expected, "{kind}");
+        assert_eq!(bench(&[&["record", "-"], &args[2..]].concat()).stdout, expected);
+        let again = bench(&args);
+        assert_eq!(again.status.code(), Some(1));
+        assert!(String::from_utf8_lossy(&again.stderr).contains("exists already"));
+        assert_eq!(loaded(&server, "replay", &[file]).requests, 3);
+    }
+}
+
+#[test]
 fn replay_rejects_truncated_or_compressed_input() {
     let (endpoint, file) = (ports::free_ports()[0].to_string(), recorded_writes());
     let cases = [(&file[..file.len() - 1], "truncated"), (b"\xfd7zXZ\0\0\x04", "xz -dc")];

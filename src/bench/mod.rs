@@ -30,3 +30,5 @@ pub use engine::{Engine, LinkId};
 pub use limits::READ_BYTES;
 pub use options::{Invocation, Options, Shape, parse};
 pub use report::{Curve, ErrorReport, Latency, Operation, Report, SecondReport, plot, table};
+pub(crate) use schedule::Until;
+pub(crate) use writes::append_record;

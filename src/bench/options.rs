@@ -23,7 +23,9 @@ const DURATION_DEFAULT_NS: u64 = 10_000_000_000;
 /// The name of the workload that replays a file. It is [`Shape::Put`] with a file, because a new variant of that public
 /// enum would break existing programs.
 const REPLAY: &str = "replay";
-const RECORDED: &str = "Recorded writes (replay, kubernetes)";
+/// The name of the command that writes such a file.
+const RECORD: &str = "record";
+const RECORDED: &str = "Recorded writes (record, replay, kubernetes)";
 const WATCHES: &str = "Watches, leases, kubernetes";
 /// Default number of puts per second in the `watch` workload. Without a fixed rate, the benchmark would only measure
 /// how many events are queued.
@@ -72,7 +74,8 @@ Shapes:
   watch       watchers of all keys, and puts: how long events are on their way
   lease       leases are granted, kept alive, revoked
   kubernetes  what Kubernetes API servers ask: guarded updates, lists in pages, watches
-  replay      the puts and deletions recorded in FILE; - is standard input";
+  replay      the puts and deletions recorded in FILE; - is standard input
+  record      no load: saves the cluster's history and its new writes in FILE, for replay";
 
 const EPILOGUE: &str = "\
 Without --rate every stream asks again as soon as it has its answer (closed loop). With --rate
@@ -88,7 +91,7 @@ Examples:
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "ringd bench",
-    override_usage = "ringd bench SHAPE [options]\n       ringd bench replay FILE [options]",
+    override_usage = "ringd bench SHAPE [options]\n       ringd bench replay|record FILE [options]",
     disable_version_flag = true,
     disable_help_flag = true,
     about = ABOUT,
@@ -98,8 +101,12 @@ pub struct Options {
     /// Workload to run: one of the shapes listed above
     #[arg(value_parser = shape_parser(), value_name = "SHAPE", hide_possible_values = true)]
     pub shape: Shape,
-    /// File to replay: once, or repeatedly until --total or --duration is reached
-    #[arg(value_name = "FILE", required_if_eq("shape", REPLAY), conflicts_with = "prefill")]
+    /// File to record, or to replay: once, or repeatedly until --total or --duration is reached
+    #[arg(
+        value_name = "FILE",
+        required_if_eq_any([("shape", REPLAY), ("shape", RECORD)]),
+        conflicts_with = "prefill"
+    )]
     file: Option<PathBuf>,
 
     /// Server addresses, separated by commas
@@ -236,7 +243,7 @@ pub struct Options {
     #[arg(long, default_value_t = 500, value_name = "N", help_heading = WATCHES)]
     pub page_limit: u64,
 
-    /// Replay only the keys that begin with this text
+    /// Record or replay only the keys that begin with this text
     #[arg(long, value_name = "TEXT", requires = "file", help_heading = RECORDED)]
     only_prefix: Option<String>,
     /// Take the pods and their updates from this file of writes (kubernetes)
@@ -265,6 +272,8 @@ pub struct Options {
     /// The recorded writes that the workload uses, set once their file has been read.
     #[arg(skip)]
     pub(super) writes: Option<Arc<[Write]>>,
+    #[arg(skip)]
+    is_recording: bool,
 }
 
 impl Options {
@@ -307,7 +316,17 @@ impl Options {
     }
 
     pub(super) fn workload_name(&self) -> &'static str {
-        if self.file.is_some() { REPLAY } else { self.shape.name() }
+        match self.file {
+            Some(_) if self.is_recording => RECORD,
+            Some(_) => REPLAY,
+            None => self.shape.name(),
+        }
+    }
+
+    /// For `ringd bench record`: the file to write, and the prefix of the keys to record.
+    pub(crate) fn recording(&self) -> Option<(&Path, &str)> {
+        let file = self.file.as_deref().filter(|_| self.is_recording)?;
+        Some((file, self.only_prefix.as_deref().unwrap_or("")))
     }
 
     /// Returns the path of the file of recorded writes, if the workload needs one.
@@ -424,7 +443,7 @@ fn places(options: &Options) -> Result<Vec<Endpoint>, String> {
 }
 
 fn shape_parser() -> impl TypedValueParser<Value = Shape> {
-    let names = Shape::value_variants().iter().map(|shape| shape.name()).chain([REPLAY]);
+    let names = Shape::value_variants().iter().map(|shape| shape.name()).chain([REPLAY, RECORD]);
     PossibleValuesParser::new(names).map(|name| Shape::from_str(&name, false).unwrap_or(Shape::Put))
 }
 
@@ -451,8 +470,9 @@ fn read(args: Vec<OsString>) -> Result<Invocation, String> {
     };
     let mut options =
         Options::from_arg_matches(&matches).map_err(|error| one_line(&error.to_string()))?;
-    let is_replay = matches.get_raw("shape").into_iter().flatten().any(|name| name == REPLAY);
-    if let Some(file) = options.file.as_ref().filter(|_| !is_replay) {
+    let is_named = |name: &str| matches.get_raw("shape").into_iter().flatten().any(|it| it == name);
+    options.is_recording = is_named(RECORD);
+    if let Some(file) = options.file.as_ref().filter(|_| !is_named(REPLAY) && !is_named(RECORD)) {
         return Err(format!("ringd bench: unexpected argument '{}' found", file.display()));
     }
     let places = options.check().and_then(|()| places(&options));

@@ -1,4 +1,4 @@
-//! Parses a file of recorded writes, which `ringd bench replay` and `ringd bench kubernetes --values` read.
+//! The file of recorded writes, which `ringd bench record` writes, and `replay` and `kubernetes --values` read.
 //!
 //! The file is a sequence of records, in the order of their revisions. Lengths are little-endian.
 //!
@@ -63,15 +63,22 @@ fn take_record(rest: &mut Bytes) -> Option<(Bytes, Option<Bytes>)> {
     Some((key, if value_len == DELETION { None } else { Some(take(value_len)?) }))
 }
 
+/// Appends the record of a put, or of a deletion if there is no `value`. Both must come from one gRPC message, whose length
+/// fits 31 bits.
+pub(crate) fn append_record(key: &[u8], value: Option<&[u8]>, file: &mut Vec<u8>) {
+    file.extend((key.len() as u32).to_le_bytes());
+    file.extend(value.map_or(DELETION, |value| value.len() as u32).to_le_bytes());
+    file.extend_from_slice(key);
+    file.extend_from_slice(value.unwrap_or_default());
+}
+
 /// Encodes a file of writes from words such as `key=value`. A word without `=` is a deletion.
 #[cfg(test)]
 pub fn encode(words: &str) -> Bytes {
     let mut file = Vec::new();
     for word in words.split_whitespace() {
         let (key, value) = word.split_once('=').map_or((word, None), |(k, v)| (k, Some(v)));
-        file.extend((key.len() as u32).to_le_bytes());
-        file.extend(value.map_or(DELETION, |value| value.len() as u32).to_le_bytes());
-        file.extend(key.bytes().chain(value.unwrap_or("").bytes()));
+        append_record(key.as_bytes(), value.map(str::as_bytes), &mut file);
     }
     file.into()
 }

@@ -448,7 +448,7 @@ fn resolve(endpoint: &Endpoint) -> Result<Target, String> {
 }
 
 /// Installs signal handlers: the first SIGINT or SIGTERM stops the load, a second one exits the process.
-fn listen_to_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
+pub(super) fn listen_to_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
     const EXIT_SECOND_SIGNAL: i32 = 130;
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         // The order matters: this handler must see the flag before the next one sets it.

@@ -3,6 +3,7 @@
 
 pub mod driver;
 mod input;
+mod record;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -31,11 +32,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    match load(&options) {
-        Ok(report) if report.requests == 0 && report.failed + report.unsent > 0 => {
-            ExitCode::FAILURE
-        }
-        Ok(_) => ExitCode::SUCCESS,
+    let has_succeeded = match options.recording() {
+        Some((path, prefix)) => record::run(&options, path, prefix).map(|()| true),
+        None => load(&options).map(|it| it.requests > 0 || it.failed + it.unsent == 0),
+    };
+    match has_succeeded {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(line) => {
             out::error(format!("ringd bench: {line}"));
             ExitCode::FAILURE
@@ -46,8 +49,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn load(options: &Options) -> Result<Report, String> {
     let shows_progress = !options.quiet && std::io::stderr().is_terminal();
     let mut options = options.clone();
-    if let Some(user) = &options.user {
-        options.token = authenticate(&options, user)?;
+    if options.user.is_some() {
+        options.token = authenticate(&options)?;
     }
     let options = &options;
     let report = driver::drive(options.clone(), shows_progress)?;
@@ -69,14 +72,21 @@ fn load(options: &Options) -> Result<Report, String> {
     Ok(report)
 }
 
-/// Logs in as `user` (`NAME:PASSWORD`) and returns the token for all connections. `None` if authentication is disabled.
-fn authenticate(options: &Options, user: &str) -> Result<Option<String>, String> {
-    let (name, password) = user.split_once(':').ok_or("--user: must be NAME:PASSWORD")?;
-    let settings = Settings {
-        tls: driver::files(options).read(&options.places)?,
-        login: Login::Password { name: name.to_owned(), password: password.to_owned() },
-        ..Settings::new(options.places.clone())
+fn client_settings(options: &Options) -> Result<Settings, String> {
+    let login = match &options.user {
+        Some(user) => {
+            let (name, password) = user.split_once(':').ok_or("--user: must be NAME:PASSWORD")?;
+            Login::Password { name: name.to_owned(), password: password.to_owned() }
+        }
+        None => Login::Anonymous,
     };
+    let tls = driver::files(options).read(&options.places)?;
+    Ok(Settings { tls, login, ..Settings::new(options.places.clone()) })
+}
+
+/// Logs in as `--user` and returns the token for all connections. `None` if authentication is disabled.
+fn authenticate(options: &Options) -> Result<Option<String>, String> {
+    let settings = client_settings(options)?;
     let until = Instant::now() + crate::shell::client::dial::attempt_timeout(&settings);
     Client::new(settings).token(until).map_err(|error| error.to_string())
 }
