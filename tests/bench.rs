@@ -181,6 +181,19 @@ fn record_saves_the_history_since_the_last_compaction_and_new_writes() {
 }
 
 #[test]
+fn mix_of_kubernetes_1_38_receives_each_written_value_once_per_watcher() {
+    let server = Server::start(Kind::Ringd, &[]);
+    let [default, newer] = ["default", "1.38"].map(|mix| {
+        let sizes = ["--keys", "50", "--value-size", "20000", "--page-limit", "1"];
+        let args = [&sizes[..], &["-n", "1000", "--watchers", "1", "--mix", mix]].concat();
+        let report = loaded(&server, "kubernetes", &args);
+        let written = 20_000 * (count(&report, "pod update") + count(&report, "pod create"));
+        report.bytes_received as f64 / written as f64
+    });
+    assert!(default > 2.5 && (1.0..1.3).contains(&newer), "{default} and {newer}");
+}
+
+#[test]
 fn replay_rejects_truncated_or_compressed_input() {
     let (endpoint, file) = (ports::free_ports()[0].to_string(), recorded_writes());
     let cases = [(&file[..file.len() - 1], "truncated"), (b"\xfd7zXZ\0\0\x04", "xz -dc")];

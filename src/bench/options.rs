@@ -56,6 +56,15 @@ impl Shape {
     }
 }
 
+/// The API servers that the `kubernetes` workload imitates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Mix {
+    Default,
+    /// Watches ask for no previous values. A get reads only the revision, because the API server's cache has the object.
+    #[value(name = "1.38")]
+    Release38,
+}
+
 /// Result of parsing the command line.
 #[derive(Debug)]
 pub enum Invocation {
@@ -242,6 +251,17 @@ pub struct Options {
     /// Maximum objects per page when listing pods (kubernetes)
     #[arg(long, default_value_t = 500, value_name = "N", help_heading = WATCHES)]
     pub page_limit: u64,
+    /// 1.38: watch without previous values, get only the revision (kubernetes)
+    #[arg(
+        long,
+        value_enum,
+        default_value_t = Mix::Default,
+        value_name = "RELEASE",
+        hide_default_value = true,
+        hide_possible_values = true,
+        help_heading = WATCHES
+    )]
+    pub(super) mix: Mix,
 
     /// Record or replay only the keys that begin with this text
     #[arg(long, value_name = "TEXT", requires = "file", help_heading = RECORDED)]
@@ -427,6 +447,9 @@ impl Options {
         if self.values.is_some() && self.shape != Shape::Kubernetes {
             return Err(format!("--values: not for {}", self.workload_name()));
         }
+        if self.mix != Mix::Default && self.shape != Shape::Kubernetes {
+            return Err(format!("--mix: not for {}", self.workload_name()));
+        }
         Ok(())
     }
 }
@@ -560,6 +583,10 @@ mod tests {
             ("replay", "FILE"),
             ("replay a --prefill 5", "--prefill"),
             ("replay a --values b", "not for replay"),
+            ("record", "FILE"),
+            ("record a --values b", "not for record"),
+            ("put --mix 1.38", "not for put"),
+            ("kubernetes --mix 1.2", "1.38"),
             ("put a", "unexpected argument 'a'"),
             ("put --only-prefix a", "FILE"),
             ("kubernetes --values a --value-size 9", "--value-size"),

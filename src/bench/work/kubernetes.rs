@@ -4,12 +4,12 @@
 //! put it, otherwise read it. A deletion works the same way, and a creation requires that the key does not exist. Lists
 //! are paginated, with all pages at the revision of the first. Watches cover a whole resource and set `prev_kv` and
 //! `progress_notify`. They request progress ten times per second, as the API server does while it serves a consistent
-//! read from its watch cache.
+//! read from its watch cache. [`Mix`] has the differences of later releases.
 //!
 //! Invariant: at most one request changes an object at a time. A failed compare therefore means that the response to an
 //! earlier change was lost. The response then contains the object's current state.
 
-use super::super::options::Options;
+use super::super::options::{Mix, Options};
 use super::super::random::Random;
 use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
@@ -131,6 +131,7 @@ pub struct Kubernetes {
     pages: Vec<Page>,
     changes: Vec<Change>,
     page_limit: u64,
+    mix: Mix,
     streams: Vec<LongStream>,
     created: Vec<bool>,
     delivered: u64,
@@ -190,6 +191,7 @@ impl Kubernetes {
             pages: vec![Page::default(); options.slots()],
             changes: vec![Change::default(); options.slots()],
             page_limit: options.page_limit,
+            mix: options.mix,
             created: vec![false; 2 * watchers],
             streams: streams.collect(),
             delivered: 0,
@@ -299,6 +301,12 @@ impl Kubernetes {
                 wire::bytes(2, &prefix_end(&pods.prefix), out);
                 wire::flag(9, true, out);
                 request(Method::Range, kind, Want::Nothing)
+            }
+            _ if self.mix == Mix::Release38 => {
+                // No object has this key, which is the prefix without its last slash.
+                wire::bytes(1, &pods.prefix[..pods.prefix.len() - 1], out);
+                wire::number(3, 1, out);
+                request(Method::Range, Kind::Get, Want::Nothing)
             }
             _ => {
                 self.key.clear();
@@ -465,7 +473,7 @@ impl Workload for Kubernetes {
     fn open_stream(&mut self, stream: usize, message: &mut Vec<u8>) -> bool {
         self.created[stream] = false;
         let prefix = &self.resources[stream % 2].prefix;
-        create_request((prefix, &prefix_end(prefix)), true, true, message);
+        create_request((prefix, &prefix_end(prefix)), self.mix == Mix::Default, true, message);
         true
     }
 
