@@ -1,4 +1,4 @@
-//! Limits the servers' disk to the speed of a cloud's default volume, with a cgroup that exists only for one run.
+//! Limits a member's disk to the speed of a cloud's default volume, with a cgroup that exists only for one run.
 //!
 //! cgroup v1 limits only the I/O that a process submits itself: direct writes, and the pages that it syncs. It does not
 //! limit the kernel's background writeback.
@@ -17,13 +17,13 @@ const ROOT_V2: &str = "/sys/fs/cgroup";
 pub struct CloudDisk(PathBuf);
 
 impl CloudDisk {
-    /// Creates a cgroup that limits the disk that holds `folder`.
-    pub fn create(folder: &Path) -> Result<CloudDisk, String> {
+    /// Creates a cgroup for the member with this `number`, which limits the disk that holds `folder`.
+    pub fn create(folder: &Path, number: usize) -> Result<CloudDisk, String> {
         let device = Device::of(folder)
             .ok_or_else(|| format!("{} is not on a block device", folder.display()))?;
         let is_v1 = Path::new(ROOT_V1).is_dir();
         let root = Path::new(if is_v1 { ROOT_V1 } else { ROOT_V2 });
-        let path = root.join(format!("ringd-compare-{}", std::process::id()));
+        let path = root.join(format!("ringd-compare-{}-{number}", std::process::id()));
         fs::create_dir(&path).map_err(|error| failed(&path, &error))?;
         let disk = CloudDisk(path);
         if is_v1 {

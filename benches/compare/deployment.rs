@@ -25,10 +25,12 @@ pub struct Plan<'a> {
     pub members: usize,
     /// Certificate files, if clients connect with TLS.
     pub tls: Option<&'a tls::Files>,
+    /// Certificate files, if the members connect to each other with TLS.
+    pub peer_tls: Option<&'a tls::Files>,
     /// CPU to pin the server to.
     pub cpu: Option<usize>,
-    /// The cgroup that limits the servers' disk.
-    pub cloud_disk: Option<&'a CloudDisk>,
+    /// The cgroup that limits the disk of each member, or none at all.
+    pub cloud_disks: &'a [CloudDisk],
     /// Parent directory of all data. It must be on a real disk.
     pub folder: &'a Path,
 }
@@ -47,8 +49,9 @@ impl Deployment {
     /// Starts all members and waits until they are ready.
     pub fn start(plan: &Plan<'_>) -> Result<Deployment, String> {
         let ports: Vec<_> = (0..plan.members).map(|_| free_ports()).collect();
-        let named =
-            |(number, [_, peer]): (usize, &[SocketAddr; 2])| format!("m{number}=http://{peer}");
+        let named = |(number, [_, peer]): (usize, &[SocketAddr; 2])| {
+            format!("m{number}={}", url(*peer, plan.peer_tls))
+        };
         let cluster: Vec<_> = ports.iter().enumerate().map(named).collect();
         let cluster = cluster.join(",");
         let members = ports
@@ -57,8 +60,8 @@ impl Deployment {
             .map(|(number, ports)| Member::start(plan, &format!("m{number}"), *ports, &cluster));
         let mut members = members.collect::<Result<Vec<_>, _>>()?;
         members.iter_mut().try_for_each(Member::wait)?;
-        if let Some(disk) = plan.cloud_disk {
-            members.iter().try_for_each(|member| disk.add(member.child.id()))?;
+        for (member, disk) in members.iter().zip(plan.cloud_disks) {
+            disk.add(member.child.id())?;
         }
         Ok(Deployment { members })
     }
@@ -91,6 +94,10 @@ impl Deployment {
     }
 }
 
+fn url(address: SocketAddr, tls: Option<&tls::Files>) -> String {
+    format!("{}://{address}", if tls.is_some() { "https" } else { "http" })
+}
+
 impl Member {
     /// Spawns the member without waiting for it to be ready.
     fn start(
@@ -103,8 +110,7 @@ impl Member {
             .prefix("data-")
             .tempdir_in(plan.folder)
             .map_err(|error| format!("{}: {error}", plan.folder.display()))?;
-        let scheme = if plan.tls.is_some() { "https" } else { "http" };
-        let client = format!("{scheme}://{client}");
+        let (client, peer) = (url(client, plan.tls), url(peer, plan.peer_tls));
         let log = File::create(home.path().join("log"))
             .map_err(|error| format!("the server's log: {error}"))?;
         let also = log.try_clone().map_err(|error| format!("the server's log: {error}"))?;
@@ -121,11 +127,12 @@ impl Member {
             .arg(home.path().join("data"))
             .arg(format!("--listen-client-urls={client}"))
             .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls=http://{peer}"))
-            .arg(format!("--initial-advertise-peer-urls=http://{peer}"))
+            .arg(format!("--listen-peer-urls={peer}"))
+            .arg(format!("--initial-advertise-peer-urls={peer}"))
             .arg(format!("--initial-cluster={cluster}"))
             .args(plan.args)
             .args(plan.tls.map(tls::Files::server_args).unwrap_or_default())
+            .args(plan.peer_tls.map(tls::Files::peer_args).unwrap_or_default())
             .stdin(Stdio::null())
             .stdout(log)
             .stderr(also);

@@ -22,6 +22,11 @@ const THROUGHPUT_HEAD: &str = "requests per second";
 const SPACE_HEAD: &str = "space in MiB";
 const FLOOD_HEAD: &str = "99th percentile of a client beside a flood of";
 
+const QUIET_HEAD: &str = "three members with 5 small writes a second";
+
+const PRODUCTION_NOTE: &str = "Three members run on one machine, with mutual TLS for clients and peers. Each has a cloud disk of 125 MiB/s and \
+    3,000 writes/s.\nThe load is that of API servers with 5,000 real pods and 200 nodes, 9 x 10. CPU and writes are those of all members.\n\n";
+
 const FLOODS_NOTE: &str =
     "That client sends 200 reads and writes a second over one connection.\n\n";
 
@@ -39,6 +44,8 @@ enum Kind {
     Space,
     /// The latency of a modest client beside a flood. The table of costs shows the row too.
     Flood,
+    /// CPU and disk writes under a very light load.
+    Quiet,
 }
 
 struct Row {
@@ -69,6 +76,18 @@ struct Set {
     tls: bool,
     rows: &'static [Row],
 }
+
+/// The shapes themselves choose three members and TLS.
+const PRODUCTION: &[Set] = &[Set {
+    members: 1,
+    tls: false,
+    rows: &[
+        headline("production-full", "Kubernetes in production: three members, TLS, cloud disks"),
+        row("production-1.38", "the same with the mix of Kubernetes 1.38"),
+        at_rate("production-500", "the default mix at 500 requests/s"),
+        Row { kind: Kind::Quiet, ..row("production-quiet", "") },
+    ],
+}];
 
 const SETS: &[Set] = &[
     Set {
@@ -189,6 +208,15 @@ const REALISTIC_COSTS: &[(Metric, &str)] = &[
     (Metric::Heap, "peak heap"),
 ];
 
+/// The same for the set-up of production.
+const PRODUCTION_COSTS: &[(Metric, &str)] = &[
+    (Metric::P50, "median latency"),
+    (Metric::P99, "99th percentile"),
+    (Metric::Cpu, "CPU per request"),
+    (Metric::Written, "written per request"),
+    (Metric::Heap, "peak heap of a member"),
+];
+
 /// The same for the shapes with a flood.
 const FLOOD_COSTS: &[(Metric, &str)] = &[
     (Metric::Failed, "failed calls of that client"),
@@ -197,7 +225,8 @@ const FLOOD_COSTS: &[(Metric, &str)] = &[
 ];
 
 /// The sections, with their names and titles.
-const COMPARED: [(&str, &str, &[Set]); 6] = [
+const COMPARED: [(&str, &str, &[Set]); 7] = [
+    (shapes::PRODUCTION, "The set-up of production", PRODUCTION),
     ("requests", "Requests at full speed", SETS),
     (shapes::REALISTIC, "Real Kubernetes objects and large values", REALISTIC),
     ("rates", "Memory and latency at equal request rates", RATES),
@@ -285,13 +314,15 @@ fn merge(old: &str, new: &[(&str, String)]) -> String {
 /// Compares the two servers. Returns the text of the section.
 fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String> {
     let [first, second] = options.subjects().map(|subject| subject.name.replace('-', " "));
-    let is_realistic = name == shapes::REALISTIC;
+    let is_realistic = matches!(name, shapes::REALISTIC | shapes::PRODUCTION);
     let (columns, note) = match name {
+        shapes::PRODUCTION => (PRODUCTION_COSTS, PRODUCTION_NOTE),
         shapes::REALISTIC => (REALISTIC_COSTS, REALISTIC_NOTE),
         shapes::FLOODS => (FLOOD_COSTS, FLOODS_NOTE),
         _ => (COSTS, ""),
     };
-    let [mut throughput, mut floods, mut costs, mut space] = [const { String::new() }; 4];
+    let [mut throughput, mut floods, mut costs, mut space, mut quiet] =
+        [const { String::new() }; 5];
     for set in sets {
         let folder = format!("{name}-{}{}", set.members, if set.tls { "-tls" } else { "" });
         let out = options.out.join(folder);
@@ -306,6 +337,11 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String
                 space.push_str(&factor_row(&label(row), comparison, Metric::DbSizeInUse));
                 let label = format!("{}: database file", row.label);
                 space.push_str(&factor_row(&label, comparison, Metric::DbSize));
+                continue;
+            }
+            if row.kind == Kind::Quiet {
+                quiet.push_str(&factor_row("millicores", comparison, Metric::Millicores));
+                quiet.push_str(&factor_row("GB written a day", comparison, Metric::WrittenPerDay));
                 continue;
             }
             if row.kind == Kind::Throughput {
@@ -328,7 +364,7 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String
     let heads: String = columns.iter().map(|(_, head)| format!(" {head} |")).collect();
     let etcd = output(&options.etcd.to_string_lossy(), &["--version"]).unwrap_or_default();
     Ok(format!(
-        "{}{}. Medians of {} runs.\n\n{}{}{}{}{}",
+        "{}{}. Medians of {} runs.\n\n{}{}{}{}{}{}",
         origin(&format!("{command} --docs {name}")),
         etcd.lines()
             .next()
@@ -341,6 +377,7 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String
         table(&factor_head(FLOOD_HEAD, &first, &second), &floods),
         table(&format!("| {first} / {second} |{heads}"), &costs),
         table(&factor_head(SPACE_HEAD, &first, &second), &space),
+        table(&factor_head(QUIET_HEAD, &first, &second), &quiet),
     ))
 }
 

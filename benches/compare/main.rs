@@ -11,6 +11,8 @@
 //! `--only realistic` selects the shapes with large values. Some of them need `--writes FILE`, and some need permission
 //! to create a cgroup. A shape is skipped if it lacks what it needs.
 //!
+//! `--only production` runs three members with mutual TLS and a limited disk each. It needs that file and permission too.
+//!
 //! `--only floods` measures a modest client beside each of several floods.
 //!
 //! `--docs` rewrites the tables in the documentation. `--docs rates threads` measures only those two sections.
@@ -40,7 +42,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use options::Options;
-use shapes::{FLOODS, REALISTIC};
+use shapes::{FLOODS, PRODUCTION, REALISTIC};
 
 fn main() -> ExitCode {
     // Cargo adds its own `--bench`.
@@ -60,7 +62,8 @@ fn main() -> ExitCode {
     }
     if shapes.is_empty() {
         let names: Vec<_> = shapes::all(options.tls).iter().map(|shape| shape.name).collect();
-        eprintln!("compare: --only must be {REALISTIC}, {FLOODS}, or one of {}", names.join(", "));
+        let names = names.join(", ");
+        eprintln!("compare: --only must be {PRODUCTION}, {REALISTIC}, {FLOODS}, or one of {names}");
         return ExitCode::from(2);
     }
     finish(run::compare(&options, &shapes).map(drop))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 
-use crate::shapes::{FLOODS, REALISTIC, Shape};
+use crate::shapes::{FLOODS, PRODUCTION, REALISTIC, Shape};
 
 /// Compares two servers, shape by shape.
 #[derive(Clone, Debug, Parser)]
@@ -27,7 +27,7 @@ pub struct Options {
     /// How often each of the two is started for each shape
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub pairs: usize,
-    /// Only this shape, or the group "realistic" (large values) or "floods"; can be given more than once
+    /// Only this shape, or the group "production", "realistic" (large values) or "floods"; can be given more than once
     #[arg(long, value_name = "SHAPE")]
     pub only: Vec<String>,
     /// Recorded writes of Kubernetes, for the shapes with real objects; may be compressed (.xz)
@@ -69,7 +69,8 @@ pub struct Options {
 impl Options {
     pub fn wants(&self, shape: &Shape) -> bool {
         let selects = |only: &String| match only.as_str() {
-            REALISTIC => shape.is_realistic,
+            PRODUCTION => shape.is_production,
+            REALISTIC => shape.is_realistic && !shape.is_production,
             FLOODS => !shape.flood.is_empty(),
             name => name == shape.name,
         };

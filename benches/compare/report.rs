@@ -70,6 +70,10 @@ const REALISTIC_COLUMNS: [(Metric, &str); 4] = [
     (Metric::DbSize, "database MiB"),
 ];
 
+/// The same for a very light load.
+const QUIET_COLUMNS: [(Metric, &str); 2] =
+    [(Metric::Millicores, "millicores"), (Metric::WrittenPerDay, "GB written a day")];
+
 /// Further columns for the shapes with a flood.
 const FLOOD_COLUMNS: [(Metric, &str); 2] =
     [(Metric::Failed, "failed"), (Metric::FloodThroughput, "flood per second")];
@@ -77,7 +81,11 @@ const FLOOD_COLUMNS: [(Metric, &str); 2] =
 /// Formats a comparison as Markdown that is also readable in a terminal.
 pub fn text(comparison: &Comparison<'_>) -> String {
     let shape = comparison.shape;
-    let further = if shape.is_realistic { &REALISTIC_COLUMNS[..] } else { &[] };
+    let further = match shape.is_realistic {
+        true if shape.is_quiet => &QUIET_COLUMNS[..],
+        true => &REALISTIC_COLUMNS[..],
+        false => &[],
+    };
     let of_flood = if shape.flood.is_empty() { &[] } else { &FLOOD_COLUMNS[..] };
     let mut columns = [&COLUMNS[..], further, of_flood].concat();
     // The flood takes most of the CPU time.
@@ -131,6 +139,7 @@ fn judge(comparison: &Comparison<'_>, target: Target) -> (String, String, bool) 
         metric => COLUMNS
             .iter()
             .chain(&REALISTIC_COLUMNS)
+            .chain(&QUIET_COLUMNS)
             .chain(&FLOOD_COLUMNS)
             .find(|(column, _)| *column == metric)
             .map_or("", |c| c.1),
@@ -178,7 +187,8 @@ pub fn show(metric: Metric, figure: f64) -> String {
         Metric::Throughput | Metric::FloodThroughput | Metric::Failed => format!("{figure:.0}"),
         Metric::P50 | Metric::P99 | Metric::P999 if figure < 1_000.0 => format!("{figure:.0} us"),
         Metric::P50 | Metric::P99 | Metric::P999 => format!("{:.2} ms", figure / 1e3),
-        Metric::Cpu | Metric::MainCpu => format!("{figure:.1}"),
+        Metric::Cpu | Metric::MainCpu | Metric::Millicores => format!("{figure:.1}"),
+        Metric::WrittenPerDay => format!("{:.1}", figure / 1e9),
         Metric::Written => format!("{:.1}", figure / 1e3),
         Metric::Heap | Metric::Disk | Metric::DbSize | Metric::DbSizeInUse => {
             format!("{:.1}", figure / f64::from(1 << 20))

@@ -11,11 +11,11 @@ use crate::deployment::{Deployment, Plan};
 use crate::device::Device;
 use crate::options::{Options, Subject};
 use crate::report::{self, Comparison};
-use crate::shapes::{Metric, QUICK, Shape, Subjects};
+use crate::shapes::{Metric, PRODUCTION_MEMBERS, QUICK, Shape, Subjects};
 use crate::{h2load, tls, writes};
 
 /// Timeout for one run of the load generator, including a prefill of a million keys.
-const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before measuring the heap (before the load) and the disk usage (after the load).
 const SETTLE: Duration = Duration::from_millis(500);
@@ -50,6 +50,10 @@ impl Measured {
             Metric::HeapPerWatcher => self.heap_per_watcher.unwrap_or(f64::NAN),
             Metric::Disk => self.disk_bytes as f64,
             Metric::Written => self.written_bytes_per_request.unwrap_or(f64::NAN),
+            Metric::Millicores => self.cpu_us_per_request * self.report.throughput / 1e3,
+            Metric::WrittenPerDay => {
+                self.figure(Metric::Written) * self.report.throughput * 86_400.0
+            }
             Metric::DbSize => self.db_bytes,
             Metric::DbSizeInUse => self.db_bytes_in_use,
             Metric::Failed => self.report.failed as f64,
@@ -68,8 +72,7 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
             return Err(format!("no {name} at {}{hint}", binary.display()));
         }
     }
-    let tls = if options.tls { Some(tls::Files::make(out)?) } else { None };
-    let tls = tls.as_ref();
+    let certificates = tls::Files::make(out)?;
     let pairs = if options.quick { 1 } else { options.pairs.max(1) };
     let mut done: Vec<Comparison<'a>> = Vec::new();
     for shape in shapes {
@@ -77,6 +80,7 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
             println!("{} is skipped: {reason}\n", shape.name);
             continue;
         }
+        let tls = (options.tls || shape.is_production).then_some(&certificates);
         let subjects = options.subjects();
         let subjects = match shape.subjects {
             Subjects::Both => &subjects[..],
@@ -118,7 +122,7 @@ pub fn reason_to_skip(options: &Options, shape: &Shape) -> Option<String> {
     if shape.needs_writes() && options.writes.is_none() {
         return Some("it needs --writes FILE".to_owned());
     }
-    let error = shape.has_cloud_disk.then(|| CloudDisk::create(&options.out))?.err()?;
+    let error = shape.has_cloud_disk.then(|| CloudDisk::create(&options.out, 0))?.err()?;
     Some(format!("it needs a cgroup that limits the disk, which usually requires root ({error})"))
 }
 
@@ -129,14 +133,19 @@ fn measure(
     tls: Option<&tls::Files>,
 ) -> Result<Measured, String> {
     let args = [shape.server_args, subject.args].concat();
-    let cloud_disk = shape.has_cloud_disk.then(|| CloudDisk::create(&options.out)).transpose()?;
+    let members = if shape.is_production { PRODUCTION_MEMBERS } else { options.members.into() };
+    let cloud_disks = (0..members)
+        .filter(|_| shape.has_cloud_disk)
+        .map(|number| CloudDisk::create(&options.out, number))
+        .collect::<Result<Vec<_>, _>>()?;
     let plan = Plan {
         binary: subject.binary,
         args: &args,
-        members: options.members.into(),
+        members,
         tls,
+        peer_tls: tls.filter(|_| shape.is_production),
         cpu: shape.is_pinned.then_some(0),
-        cloud_disk: cloud_disk.as_ref(),
+        cloud_disks: &cloud_disks,
         folder: &options.out,
     };
     let deployment = Deployment::start(&plan)?;
@@ -150,7 +159,8 @@ fn measure(
     let written = || Device::of(&options.out)?.written_bytes();
     let written_before = written();
     let [mut load, mut flood] = [shape.load.clone(), shape.flood.clone()];
-    let duration = options.seconds.map(|seconds| format!("{seconds}s"));
+    let seconds = options.seconds.filter(|_| !shape.is_quiet);
+    let duration = seconds.map(|seconds| format!("{seconds}s"));
     for words in [&mut load, &mut flood] {
         if let (Some(duration), Some(flag)) = (&duration, words.iter().position(|it| *it == "-d")) {
             words[flag + 1] = duration;

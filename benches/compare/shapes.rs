@@ -6,6 +6,9 @@ use crate::h2load;
 pub const REALISTIC: &str = "realistic";
 /// The same for the shapes in which a modest client runs beside a flood.
 pub const FLOODS: &str = "floods";
+/// The same for the shapes with the set-up that people really run.
+pub const PRODUCTION: &str = "production";
+pub const PRODUCTION_MEMBERS: usize = 3;
 /// For the loads that would fill the default quota of 2 GiB within seconds.
 const QUOTA: &str = "--quota-backend-bytes=68719476736";
 
@@ -29,6 +32,10 @@ pub enum Metric {
     Disk,
     /// Bytes written to the disk per request, by all processes of the machine.
     Written,
+    /// The same per day.
+    WrittenPerDay,
+    /// CPU time of all members, in thousandths of a core.
+    Millicores,
     /// `dbSize` of the server's status at the end of the run, in bytes.
     DbSize,
     /// `dbSizeInUse` of the server's status at the end of the run, in bytes.
@@ -75,6 +82,11 @@ pub struct Shape {
     /// Whether the shape is one of those with large values. Their figures per request do not count watch events as
     /// requests.
     pub is_realistic: bool,
+    /// Whether there are three members, with mutual TLS for clients and peers, whatever the command line says.
+    pub is_production: bool,
+    /// Whether the load is so light that the result is the cost of running at all. `--seconds` does not shorten such a run,
+    /// which must last from one checkpoint to the next.
+    pub is_quiet: bool,
     /// Arguments of the `ringd bench` run that prepares the server and is not measured.
     pub prepare: Vec<&'static str>,
     /// Arguments of the measured `ringd bench` run. If the first word is `h2load`, that program runs instead. The
@@ -95,7 +107,8 @@ impl Shape {
 }
 
 /// Argument substitutions for `--quick`: shorter durations and fewer keys.
-pub const QUICK: [(&str, &str); 9] = [
+pub const QUICK: [(&str, &str); 10] = [
+    ("170s", "1s"),
     ("20s", "500ms"),
     ("10s", "500ms"),
     ("-D6", "-D1"),
@@ -126,6 +139,8 @@ fn shape(
         is_pinned: false,
         has_cloud_disk: false,
         is_realistic: false,
+        is_production: false,
+        is_quiet: false,
         prepare: words(prepare),
         load: words(load),
         flood: Vec::new(),
@@ -323,9 +338,60 @@ pub fn all(tls: bool) -> Vec<Shape> {
             vec![],
         ));
     }
+    shapes.extend(production());
     shapes.extend(realistic());
     shapes.extend(floods());
     shapes
+}
+
+/// The shapes with three members, mutual TLS, and a cloud's disk for each member.
+fn production() -> Vec<Shape> {
+    use Metric::{Cpu, Millicores, P99, Throughput, WrittenPerDay};
+    use Target::{AtLeastTimes, AtMostTimes};
+    let with = |name, what, prepare, load, targets| Shape {
+        server_args: &[QUOTA],
+        has_cloud_disk: true,
+        is_realistic: true,
+        is_production: true,
+        ..shape(name, what, prepare, load, targets)
+    };
+    let kubernetes = |name, what, more, targets| {
+        let load = "kubernetes --values - --keys 5000 --nodes 200 -c 9 -s 10 -w 1s -d 20s";
+        let mut shape = with(name, what, "put -c 1 -s 1 -n 1", load, targets);
+        shape.load.extend(words(more));
+        shape
+    };
+    vec![
+        kubernetes(
+            "production-full",
+            "API servers with 5,000 real pods, 9 x 10; three members with TLS and cloud disks",
+            "",
+            vec![AtLeastTimes(Throughput, 5.0)],
+        ),
+        kubernetes(
+            "production-1.38",
+            "API servers of Kubernetes 1.38, 9 x 10; three members with TLS and cloud disks",
+            "--mix 1.38",
+            vec![],
+        ),
+        kubernetes(
+            "production-500",
+            "API servers at 500 requests/s; three members with TLS and cloud disks",
+            "--rate 500",
+            vec![AtMostTimes(Cpu, 0.333), AtMostTimes(P99, 0.25)],
+        ),
+        Shape {
+            is_quiet: true,
+            // The first seconds are not typical: the servers prepare their logs.
+            ..with(
+                "production-quiet",
+                "5 puts of 500 B a second; three members with TLS and cloud disks",
+                "put --value-size 500 -c 3 -s 1 --rate 5 -d 10s",
+                "put --value-size 500 -c 3 -s 1 --rate 5 -d 170s --seed 2",
+                vec![AtMostTimes(Millicores, 0.25), AtMostTimes(WrittenPerDay, 0.333)],
+            )
+        },
+    ]
 }
 
 /// The shapes that measure a modest client beside a flood.

@@ -42,6 +42,11 @@ impl Files {
         args
     }
 
+    /// Flags for mutual TLS between the members.
+    pub fn peer_args(&self) -> Vec<String> {
+        self.server_args().iter().map(|arg| arg.replacen("--", "--peer-", 1)).collect()
+    }
+
     /// TLS flags for the load generator.
     pub fn client_args(&self) -> Vec<String> {
         self.flags(&[("cacert", "ca.pem"), ("cert", "client.pem"), ("key", "client-key.pem")])
