@@ -194,6 +194,22 @@ fn mix_of_kubernetes_1_38_receives_each_written_value_once_per_watcher() {
 }
 
 #[test]
+fn kubernetes_workload_follows_its_shares_and_reports_each_period() {
+    let server = Server::start(Kind::Ringd, &[]);
+    let line =
+        "kubernetes --shares lease-update=3,count=1 --keys 9 --rate 200 -d 3s --every 1s --json -";
+    let endpoint = server.endpoint();
+    let output = bench(&Vec::from_iter(line.split(' ').chain(["--endpoints", &endpoint])));
+    let reports = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Report>();
+    let mut periods: Vec<Report> = reports.map(Result::unwrap).collect();
+    let whole = periods.pop().expect("a report");
+    let (updates, counts) = (count(&whole, "lease update"), count(&whole, "count"));
+    assert!(updates + counts == 600 && (100..200).contains(&counts), "{whole:#?}");
+    let in_periods: u64 = periods.iter().map(|period| period.requests).sum();
+    assert!(periods.len() >= 2 && (1..=600).contains(&in_periods), "{periods:#?}");
+}
+
+#[test]
 fn replay_rejects_truncated_or_compressed_input() {
     let (endpoint, file) = (ports::free_ports()[0].to_string(), recorded_writes());
     let cases = [(&file[..file.len() - 1], "truncated"), (b"\xfd7zXZ\0\0\x04", "xz -dc")];

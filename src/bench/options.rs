@@ -13,7 +13,7 @@ use super::limits::{
     CONNECTIONS_MAX, KEYS_MAX, SLOTS_MAX, STREAMS_MAX, VALUE_BYTES_MAX, WATCHERS_MAX,
 };
 use super::schedule::Until;
-use super::work::{PODS_PREFIX, STAMP_BYTES, versions};
+use super::work::{PODS_PREFIX, STAMP_BYTES, Shares, versions};
 use super::writes::{self, Write};
 use crate::client::Endpoint;
 use crate::config::{Address, read_duration};
@@ -262,6 +262,9 @@ pub struct Options {
         help_heading = WATCHES
     )]
     pub(super) mix: Mix,
+    /// Weights of requests, such as lease-update=13,pod-update=5 (kubernetes)
+    #[arg(long, value_parser = Shares::parse, value_name = "LIST", help_heading = WATCHES)]
+    pub(super) shares: Option<Shares>,
 
     /// Record or replay only the keys that begin with this text
     #[arg(long, value_name = "TEXT", requires = "file", help_heading = RECORDED)]
@@ -276,6 +279,9 @@ pub struct Options {
     /// Write a plot of the latency distribution to this SVG file
     #[arg(long, value_name = "FILE", help_heading = "Result")]
     pub svg: Option<PathBuf>,
+    /// Also print a line of JSON with the result of each period of this length
+    #[arg(long, value_parser = nanoseconds, value_name = "TIME", help_heading = "Result")]
+    pub(super) every: Option<u64>,
     /// Show no progress
     #[arg(long, short, help_heading = "Result")]
     pub quiet: bool,
@@ -447,8 +453,11 @@ impl Options {
         if self.values.is_some() && self.shape != Shape::Kubernetes {
             return Err(format!("--values: not for {}", self.workload_name()));
         }
-        if self.mix != Mix::Default && self.shape != Shape::Kubernetes {
-            return Err(format!("--mix: not for {}", self.workload_name()));
+        if self.every.is_some_and(|ns| ns < 1_000_000_000) {
+            return Err("--every: must be at least 1s".to_owned());
+        }
+        if (self.mix != Mix::Default || self.shares.is_some()) && self.shape != Shape::Kubernetes {
+            return Err(format!("--mix and --shares: not for {}", self.workload_name()));
         }
         Ok(())
     }
@@ -585,6 +594,11 @@ mod tests {
             ("replay a --values b", "not for replay"),
             ("record", "FILE"),
             ("record a --values b", "not for record"),
+            ("put --every 1ms", "--every"),
+            ("put --shares get=1", "not for put"),
+            ("kubernetes --shares got=1", "lease-update, pod-update"),
+            ("kubernetes --shares get", "get"),
+            ("kubernetes --shares get=0", "above 0"),
             ("put --mix 1.38", "not for put"),
             ("kubernetes --mix 1.2", "1.38"),
             ("put a", "unexpected argument 'a'"),

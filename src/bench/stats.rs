@@ -19,6 +19,8 @@ pub struct Stats {
     pub operations: Vec<Tally>,
     pub errors: Vec<ErrorCount>,
     pub timeline: Vec<Second>,
+    /// With `--every`, the same statistics for the current period alone.
+    pub period: Option<Box<Stats>>,
 }
 
 /// The name and the latency histogram of one kind of benchmark operation, such as put or range.
@@ -53,7 +55,14 @@ impl Stats {
             operations: operations.iter().map(tally).collect(),
             errors: Vec::new(),
             timeline: Vec::new(),
+            period: None,
         }
+    }
+
+    /// Begins a period at `start_ns`, and returns the statistics of the previous one.
+    pub fn begin_period(&mut self, start_ns: u64) -> Option<Box<Stats>> {
+        let names = Vec::from_iter(self.operations.iter().map(|tally| tally.name));
+        self.period.replace(Box::new(Stats { start_ns, ..Stats::new(&names) }))
     }
 
     /// Records the latency of a successful request. `operation` is an index into the operation names passed to
@@ -68,11 +77,17 @@ impl Stats {
         let second = self.second(now_ns);
         second.done += 1;
         second.latency_ns_max = second.latency_ns_max.max(latency_ns);
+        if let Some(period) = &mut self.period {
+            period.done(operation, start_ns, now_ns);
+        }
     }
 
     pub fn failed(&mut self, now_ns: u64, code: &str, example: &str) {
         self.second(now_ns).failed += 1;
         self.count_error(code, 1, example);
+        if let Some(period) = &mut self.period {
+            period.failed(now_ns, code, example);
+        }
     }
 
     pub fn failed_with(&mut self, now_ns: u64, outcome: &Outcome) {

@@ -336,6 +336,13 @@ impl Engine {
         Report::new(&self.core.options, &self.core.stats, self.unsent, self.lost, bytes)
     }
 
+    /// With `--every`, returns the report of a period once it is over. It has what ended in that period.
+    pub(crate) fn take_period(&mut self, now_ns: u64) -> Option<Report> {
+        let end_ns = self.core.stats.period.as_ref()?.start_ns + self.core.options.every?;
+        let period = (now_ns >= end_ns).then(|| self.core.stats.begin_period(end_ns))??;
+        Some(Report::new(&self.core.options, &period, 0, 0, (0, 0)))
+    }
+
     /// Returns the data for the progress line of `ringd bench`: the name of the current phase, the number of completed
     /// requests, the number of failed requests, and the latency so far.
     pub fn progress(&self) -> (&'static str, u64, u64, Latency) {
@@ -401,6 +408,9 @@ impl Engine {
         let options = &self.core.options;
         self.schedule = Schedule::new(options.rate(), now_ns, options.warmup, options.until());
         self.core.stats.start_ns = self.schedule.measured_from_ns();
+        if options.every.is_some() {
+            self.core.stats.begin_period(self.schedule.measured_from_ns());
+        }
         self.core.phase = Phase::Load;
         // An open loop that is behind schedule at the end gets only this long to catch up.
         if let Some(end_ns) = self.schedule.end_ns() {

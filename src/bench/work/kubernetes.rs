@@ -15,22 +15,12 @@ use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
 use super::keys::{Prefill, Values, decimal, put, put_op};
 use super::pods::PodVersions;
+use super::shares::{Kind, Shares};
 use super::watch::{create_request, read_response, stamp};
 use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 use crate::proto::prefix_end;
 
-/// The share of each kind of request, in percent. Node lease renewals make up most writes of an idle Kubernetes
-/// cluster. Most pod changes are updates, as in etcd's robustness tests.
-const MIX: [(Kind, u64); 7] = [
-    (Kind::LeaseUpdate, 40),
-    (Kind::PodUpdate, 25),
-    (Kind::PodCreate, 4),
-    (Kind::PodDelete, 4),
-    (Kind::Get, 25),
-    (Kind::List, 1),
-    (Kind::Count, 1),
-];
 const OPERATIONS: [&str; 8] = [
     "lease update",
     "pod update",
@@ -55,17 +45,6 @@ const PROGRESS_INTERVAL_NS: u64 = 100_000_000;
 /// An encoded `WatchRequest` with an empty `progress_request` (field 3).
 const PROGRESS_REQUEST: [u8; 2] = [0x1a, 0];
 const NUMBER_DIGITS: usize = 8;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    LeaseUpdate,
-    PodUpdate,
-    PodCreate,
-    PodDelete,
-    Get,
-    List,
-    Count,
-}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Object {
@@ -132,6 +111,7 @@ pub struct Kubernetes {
     changes: Vec<Change>,
     page_limit: u64,
     mix: Mix,
+    shares: Shares,
     streams: Vec<LongStream>,
     created: Vec<bool>,
     delivered: u64,
@@ -192,6 +172,7 @@ impl Kubernetes {
             changes: vec![Change::default(); options.slots()],
             page_limit: options.page_limit,
             mix: options.mix,
+            shares: options.shares.unwrap_or_default(),
             created: vec![false; 2 * watchers],
             streams: streams.collect(),
             delivered: 0,
@@ -199,17 +180,6 @@ impl Kubernetes {
             key: Vec::new(),
             value: Vec::new(),
         }
-    }
-
-    fn draw_kind(random: &mut Random) -> Kind {
-        let mut rest = random.below(100);
-        for (kind, share) in MIX {
-            if rest < share {
-                return kind;
-            }
-            rest -= share;
-        }
-        Kind::Get
     }
 
     /// Picks the pod or node lease that the next write changes.
@@ -415,7 +385,7 @@ impl Workload for Kubernetes {
     }
 
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request {
-        let kind = Self::draw_kind(draw.random);
+        let kind = self.shares.draw(draw.random);
         if matches!(kind, Kind::Get | Kind::List | Kind::Count) {
             return self.read(slot, kind, draw);
         }
@@ -437,9 +407,9 @@ impl Workload for Kubernetes {
             }
             return Ok(());
         }
-        match MIX.iter().find(|(kind, _)| *kind as u64 == tag) {
-            Some((Kind::List, _)) => self.listed(slot, message),
-            Some((kind, _)) => self.changed(slot, *kind, message),
+        match Kind::numbered(tag) {
+            Some(Kind::List) => self.listed(slot, message),
+            Some(kind) => self.changed(slot, kind, message),
             None => Ok(()),
         }
     }

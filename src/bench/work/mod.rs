@@ -8,6 +8,7 @@ mod kubernetes;
 mod lease;
 mod pods;
 mod replay;
+mod shares;
 mod simple;
 mod watch;
 
@@ -17,6 +18,7 @@ use super::stats::Stats;
 use super::wire::Malformed;
 use crate::client::{Method, Want};
 pub use pods::{PODS_PREFIX, versions};
+pub use shares::Shares;
 pub use watch::STAMP_BYTES;
 
 /// The name under which the report lists watch latency: the time from a put until a watcher receives its event. Unlike

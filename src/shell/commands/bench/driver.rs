@@ -21,6 +21,7 @@ use crate::bench::{Engine, LinkId, Options, READ_BYTES, Report};
 use crate::client::Endpoint;
 use crate::config::Address;
 use crate::shell::client::Files;
+use crate::shell::commands::out;
 use crate::shell::runtime::uring::raise_limit;
 use crate::tls::{Session, describe};
 
@@ -132,6 +133,10 @@ impl Driver {
             }
             self.engine.turn(self.now_ns());
             self.flush_dirty();
+            if let Some(period) = self.engine.take_period(self.now_ns()) {
+                progress.clear();
+                out::print(serde_json::to_string(&period).map_err(|it| it.to_string())? + "\n");
+            }
             if let Some(outcome) = self.engine.outcome() {
                 progress.clear();
                 return outcome.map_err(str::to_owned);
