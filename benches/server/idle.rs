@@ -58,7 +58,7 @@ async fn watch(server: &Server) -> (Client, Stream) {
 }
 
 /// CPU time that a process has used, in seconds.
-fn cpu_seconds(pid: u32) -> f64 {
+pub fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process of ours");
     // The name, in parentheses, may hold spaces. User and system time are fields 14 and 15.
     let fields = stat.rsplit_once(')').expect("a name").1;

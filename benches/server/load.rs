@@ -53,6 +53,12 @@ impl Load {
         self.wait()
     }
 
+    /// Yields the report of each period of `--every`, and then that of the whole run.
+    pub fn reports(&mut self) -> impl Iterator<Item = Report> {
+        let output = std::io::BufReader::new(self.0.stdout.take().expect("a pipe"));
+        serde_json::Deserializer::from_reader(output).into_iter().map(|it| it.expect("a report"))
+    }
+
     pub fn wait(mut self) -> Report {
         let output = std::io::BufReader::new(self.0.stdout.take().expect("a pipe"));
         let report: Report = serde_json::from_reader(output).expect("a report");

@@ -1,5 +1,5 @@
 //! Whole-server measurements for the documentation: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
-//! `-- sizes`, `-- stalls`, `-- cold`, `-- backup`, `-- backup-pods`, `-- inspect`, `-- usage`, `-- large`.
+//! `-- sizes`, `-- stalls`, `-- cold`, `-- backup`, `-- backup-pods`, `-- inspect`, `-- usage`, `-- large`, `-- largest`.
 //!
 //! The results depend on the machine, so nothing is asserted. `RINGD_BIN` selects another binary, such as etcd.
 
@@ -24,6 +24,7 @@ mod heap;
 mod idle;
 mod inspect;
 mod large;
+mod largest;
 mod load;
 mod noise;
 mod open_time;
@@ -55,6 +56,9 @@ fn main() {
     }
     if names.iter().any(|wanted| wanted == "large") {
         large::measure();
+    }
+    if names.iter().any(|wanted| wanted == "largest") {
+        largest::measure();
     }
     if names.iter().any(|wanted| wanted == "backup-pods") {
         backup::measure_pods();
