@@ -7,6 +7,7 @@ use super::flood::{Flood, GRANT, TXN, get, op, put};
 use super::floods::stall_checkpoint;
 use super::trio::Trio;
 use crate::apply::Notice;
+use crate::apply::envelope::{self, Kind};
 use crate::auth::Kind::RoleAdd;
 use crate::mvcc::Interval;
 use crate::node::{Node, PeerMessage, Refusal};
@@ -17,7 +18,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::proto::v3lockpb::LockRequest;
-use crate::raft::NodeId;
+use crate::raft::{self, Body, Entry, EntryKind, LogPosition, NodeId};
 use crate::rpc::limits::TURN_COST;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
@@ -338,14 +339,81 @@ fn key_that_is_older_than_a_snapshot_is_deleted_only_if_it_does_not_hold_the_loc
         let calls = contend(&mut flood, "l", 2);
         let server = &mut flood.fixture.server;
         server.core.notice(&mut server.connections, &Notice::StateReplaced);
-        if is_first {
-            let unlock = DeleteRangeRequest { key: "l/1".into(), ..Default::default() };
-            flood.call(0, "/etcdserverpb.KV/DeleteRange", &unlock);
-        }
-        cancel_all(&mut flood, calls);
-        flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
-        assert_eq!(["l/1", "l/2"].map(|it| has_key(&flood.fixture, it)), [!is_first, is_first]);
+        unlock_and_cancel(&mut flood, is_first, calls);
     }
+}
+
+/// Cancels the `calls` that wait with the key `l/2`, after `l/1` was unlocked if `is_first`. Checks that `l/2` stays only then.
+fn unlock_and_cancel(flood: &mut Flood, is_first: bool, calls: Vec<(usize, u32)>) {
+    if is_first {
+        let unlock = DeleteRangeRequest { key: "l/1".into(), ..Default::default() };
+        flood.call(0, "/etcdserverpb.KV/DeleteRange", &unlock);
+    }
+    cancel_all(flood, calls);
+    flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
+    assert_eq!(["l/1", "l/2"].map(|it| has_key(&flood.fixture, it)), [!is_first, is_first]);
+}
+
+#[test]
+fn key_with_which_a_mutex_has_waited_since_before_the_call_stays_once_it_holds_the_lock() {
+    // A member searches its log only from its first call on.
+    for (is_searching, is_first) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut flood = Flood::new(1);
+        flood.time(0, GRANT, &LeaseGrantRequest { id: 2, ttl: 1_000 });
+        if is_searching {
+            flood.time(0, LOCK, &LockRequest { name: "other".into(), lease: 2 });
+        }
+        for key in ["l/1", "l/2"] {
+            let success = vec![op(Request::RequestPut(put(key, Vec::new())))];
+            flood.time(0, TXN, &TxnRequest { success, ..claim(key, false) });
+        }
+        let lock = LockRequest { name: "l".into(), lease: 2 };
+        let call = flood.peers[0].call(&mut flood.fixture, LOCK, &lock);
+        (0..10).for_each(|_| flood.turn());
+        unlock_and_cancel(&mut flood, is_first, vec![(0, call)]);
+    }
+}
+
+#[test]
+fn key_that_holds_the_lock_stays_although_its_takeover_was_forgotten() {
+    let mut flood = Flood::new(3);
+    let calls = contend(&mut flood, "l", 2);
+    flood.time(0, TXN, &claim("l/2", false));
+    for number in 0..33_000 {
+        let mut txn = claim("", false);
+        txn.compare[0].key = format!("other/{number}").into();
+        flood.fixture.server.core.note_proposed_txn(&txn.encode_to_vec());
+    }
+    unlock_and_cancel(&mut flood, true, calls);
+}
+
+#[test]
+fn takeover_is_found_in_entries_that_replace_others_within_one_term() {
+    let (mut trio, waiter) = wait_at_follower();
+    let (member, peer) = (&mut trio.members[trio.follower], &mut trio.clients[trio.follower]);
+    let raft = member.server.node().raft();
+    let (last, term, commit) = (raft.last_index(), raft.term(), raft.commit_index());
+    let (from, to) = (raft.leader().expect("a leader"), raft.id());
+    let takeover = envelope::wrap(1, Kind::Txn, &claim("l/2", false).encode_to_vec());
+    // A new leader announces its term before it replaces the entry that the former one has left.
+    for (new_term, data) in
+        [(term, Some(Vec::new())), (term.next(), None), (term.next(), Some(takeover))]
+    {
+        let entry = |data: Vec<u8>| Entry {
+            index: last.next(),
+            term: new_term,
+            kind: EntryKind::Normal,
+            data: data.into(),
+        };
+        let entries = Vec::from_iter(data.map(entry));
+        let prev = LogPosition { index: last, term };
+        let body = Body::Append { prev, entries, commit };
+        member.hear(from.0, PeerMessage::Raft(raft::Message { from, to, term: new_term, body }));
+        member.turn();
+    }
+    cancel(peer, member, waiter);
+    member.turn();
+    assert!(member.server.core.locks.cleanups.is_empty());
 }
 
 #[test]

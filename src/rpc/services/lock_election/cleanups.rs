@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::first_kv;
-use super::takeovers::{Takeovers, claimed_key, mark_searched, searched_deletion};
+use super::takeovers::{Place, Takeovers, claimed_key, mark_searched, searched_deletion};
 use crate::apply::ApplyError;
 use crate::apply::envelope::{self, Cause, Kind};
 use crate::auth::AuthError;
@@ -61,10 +61,8 @@ pub struct Cleanups {
     wanted: BTreeMap<Bytes, i64>,
     /// `None` before the first Lock or Campaign call, or forwarded deletion, so that other programs do not pay for the search.
     takeovers: Option<Takeovers>,
-    /// The last entry that was searched for takeovers, and the term at that time.
-    searched: Option<(Term, LogIndex)>,
-    /// The revision of the last snapshot that was installed. A key that was written by then may have been taken over unseen.
-    snapshot_revision: i64,
+    /// The index and the term of the last entry that was searched for takeovers.
+    searched: (LogIndex, Option<Term>),
 }
 
 #[derive(Default)]
@@ -114,8 +112,7 @@ impl Cleanups {
             memory,
             wanted: BTreeMap::new(),
             takeovers: None,
-            searched: None,
-            snapshot_revision: 0,
+            searched: (LogIndex(0), None),
         }
     }
 
@@ -132,8 +129,7 @@ impl Cleanups {
     /// Notes that a snapshot has replaced the entries up to `index`. Its state has this `revision`.
     pub fn note_snapshot(&mut self, index: u64, revision: i64) {
         self.drop_all();
-        self.takeovers.iter_mut().for_each(|it| it.skip(index));
-        self.snapshot_revision = revision;
+        self.takeovers.iter_mut().for_each(|it| it.skip(Place { index, revision }));
     }
 
     /// Drops all deletions, because this member may have missed a takeover. Their keys end with their leases.
@@ -170,8 +166,13 @@ impl Core {
     /// The first call of this begins the search for takeovers.
     fn takeovers(&mut self) -> &mut Takeovers {
         let raft = self.node.raft();
-        let new = || Takeovers::new(raft.applied_index().max(raft.start_index()).0);
-        self.locks.cleanups.takeovers.get_or_insert_with(new)
+        let unseen = self.applied_place().ahead(raft.applied_index().max(raft.start_index()).0);
+        self.locks.cleanups.takeovers.get_or_insert_with(|| Takeovers::new(unseen))
+    }
+
+    fn applied_place(&self) -> Place {
+        let applier = &self.node.applier;
+        Place { index: applier.applied_index(), revision: applier.mvcc.current_revision() }
     }
 
     /// Whether a forwarded `entry` is a deletion that could follow a takeover of which its member did not know.
@@ -201,24 +202,26 @@ impl Core {
             return;
         };
         let raft = self.node.raft();
-        // Another leader may have replaced entries.
-        let last =
-            searched.replace((raft.term(), raft.last_index())).filter(|it| it.0 == raft.term());
-        let new = raft.unapplied_after(last.map_or(0, |it| it.1.0));
-        let claim =
-            |it: &Entry| Some((claimed_key(envelope::txn_of(&it.data)?)?, Some(it.index.0)));
+        let last = (raft.last_index(), raft.term_at(raft.last_index()));
+        let (index, term) = std::mem::replace(searched, last);
+        // A leader may have replaced entries. If the last searched one is still there, so are those before it.
+        let new = raft.unapplied_after(if raft.term_at(index) == term { index.0 } else { 0 });
+        let applied = self.applied_place();
+        let claim = |it: &Entry| {
+            Some((claimed_key(envelope::txn_of(&it.data)?)?, Some(applied.ahead(it.index.0))))
+        };
         self.drop_cleanups(Vec::from_iter(new.filter_map(claim)));
     }
 
-    /// Drops the present and the later deletions of keys that were taken over, each at a log index unless it is only proposed.
-    fn drop_cleanups(&mut self, keys: impl IntoIterator<Item = (Bytes, Option<u64>)>) {
+    /// Drops the present and the later deletions of keys that were taken over, each at a place in the log unless it is only proposed.
+    fn drop_cleanups(&mut self, keys: impl IntoIterator<Item = (Bytes, Option<Place>)>) {
         let Cleanups { takeovers: Some(takeovers), wanted, queues, .. } = &mut self.locks.cleanups
         else {
             return;
         };
         let mut was_wanted = false;
-        for (key, index) in keys {
-            takeovers.add(&key, index);
+        for (key, place) in keys {
+            takeovers.add(&key, place);
             was_wanted |= wanted.remove(&key).is_some();
         }
         if was_wanted {
@@ -329,7 +332,7 @@ impl Core {
         if !self.node.has_older_members() {
             mark_searched(self.node.applier.applied_index(), &mut txn);
         }
-        let may_be_taken = cleanup.written <= self.locks.cleanups.snapshot_revision;
+        let may_be_taken = self.takeovers().may_have_since(&cleanup.key, cleanup.created);
         cleanup.transaction(may_be_taken).encode(&mut txn).expect("a vector grows");
         // Propose as root, because the caller may have lost its permissions meanwhile.
         let root = self.node.applier.auth.root();

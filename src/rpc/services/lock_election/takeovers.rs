@@ -3,6 +3,9 @@
 //! They take the key of a failed Lock or Campaign call over without a write, and then hold the lock with it. That can happen
 //! before the call's own write is applied, and so before the server wants to delete the key. It can also happen while a follower's
 //! deletion is on its way. So a deletion names the last entry that its member has searched, and the leader checks the later ones.
+//!
+//! Invariant: a key that holds the lock is deleted only on proof that nobody has taken it over since it was created. Whatever
+//! this table forgets, or has never seen, counts as a possible takeover.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -49,10 +52,25 @@ pub fn searched_deletion(mut txn: &[u8]) -> Option<(Bytes, u64)> {
     Some((Compare::decode(field_of(txn, COMPARE_FIELD)?).ok()?.key, index))
 }
 
+/// A place in the log.
+#[derive(Clone, Copy, Default)]
+pub struct Place {
+    pub index: u64,
+    /// At least the store's revision after that entry.
+    pub revision: i64,
+}
+
+impl Place {
+    /// The place of a later entry. Each entry makes one revision at most.
+    pub fn ahead(self, index: u64) -> Place {
+        Place { index, revision: self.revision + index.saturating_sub(self.index) as i64 }
+    }
+}
+
 #[derive(Default)]
 struct Takeover {
-    /// The log index of the last takeover; 0 if it was only proposed.
-    index: u64,
+    /// The place of the last takeover; zero if it was only proposed.
+    place: Place,
     /// Whether this member has proposed a takeover, and not yet seen it in the log.
     is_proposed: bool,
     /// Whether a call on this member has begun, or has created the key, after it.
@@ -64,34 +82,36 @@ pub struct Takeovers {
     by_hash: FxHashMap<u64, Takeover>,
     /// The keys of `by_hash`, oldest first.
     order: VecDeque<u64>,
-    /// Takeovers up to this index may be missing.
-    unknown: u64,
+    /// Takeovers up to here may be missing.
+    unknown: Place,
 }
 
 impl Takeovers {
-    /// The entries after the index `applied` will be searched.
-    pub fn new(applied: u64) -> Takeovers {
+    /// The entries after `applied` will be searched.
+    pub fn new(applied: Place) -> Takeovers {
         Takeovers { by_hash: FxHashMap::default(), order: VecDeque::new(), unknown: applied }
     }
 
-    /// Notes that the entries up to `index` were not searched.
-    pub fn skip(&mut self, index: u64) {
-        self.unknown = self.unknown.max(index);
+    /// Notes that the entries up to `place` were not searched.
+    pub fn skip(&mut self, place: Place) {
+        let Place { index, revision } = self.unknown;
+        self.unknown =
+            Place { index: index.max(place.index), revision: revision.max(place.revision) };
     }
 
-    /// Adds a takeover that has this `index` in the log, or that this member has only proposed.
-    pub fn add(&mut self, key: &[u8], index: Option<u64>) {
+    /// Adds a takeover that has this `place` in the log, or that this member has only proposed.
+    pub fn add(&mut self, key: &[u8], place: Option<Place>) {
         let hash = FxBuildHasher.hash_one(key);
         let last = self.by_hash.entry(hash).or_insert_with(|| {
             self.order.push_back(hash);
             Takeover::default()
         });
-        let is_proposed = index.is_none();
-        *last = Takeover { index: index.unwrap_or(last.index), is_proposed, is_over: false };
+        let is_proposed = place.is_none();
+        *last = Takeover { place: place.unwrap_or(last.place), is_proposed, is_over: false };
         if self.order.len() > TAKEOVERS_MAX
             && let Some(oldest) = self.order.pop_front().and_then(|it| self.by_hash.remove(&it))
         {
-            self.skip(oldest.index);
+            self.skip(oldest.place);
         }
     }
 
@@ -103,22 +123,31 @@ impl Takeovers {
     /// Whether an entry after `index` may have taken `key` over.
     pub fn may_have_after(&self, key: &[u8], index: u64) -> bool {
         let last = self.by_hash.get(&FxBuildHasher.hash_one(key));
-        index < last.map_or(0, |it| it.index).max(self.unknown)
+        index < last.map_or(0, |it| it.place.index).max(self.unknown.index)
+    }
+
+    /// Whether an entry may have taken `key` over, or created it, since it was created at this `revision`.
+    pub fn may_have_since(&self, key: &[u8], revision: i64) -> bool {
+        let last = self.by_hash.get(&FxBuildHasher.hash_one(key));
+        revision <= last.map_or(0, |it| it.place.revision).max(self.unknown.revision)
     }
 
     /// Ends a takeover of `key` up to the index `applied`, because a new call begins after it. One that is only proposed may have
-    /// been given up. It counts again if it reaches the log.
+    /// been given up. It counts again if it reaches the log. A mutex may still wait, so [`Takeovers::may_have_since`] does not change.
     pub fn begin_call(&mut self, key: &[u8], applied: u64) {
         if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key)) {
-            last.is_over |= last.index <= applied;
+            last.is_over |= last.place.index <= applied;
             last.is_proposed = false;
         }
     }
 
     /// Ends a takeover of `key` before `index`, because that entry has created the key anew.
     pub fn note_created(&mut self, key: &[u8], index: u64) {
-        if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key)) {
-            last.is_over |= !last.is_proposed && last.index < index;
+        if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key))
+            && last.place.index < index
+        {
+            last.is_over |= !last.is_proposed;
+            last.place.revision = 0;
         }
     }
 }
@@ -127,18 +156,23 @@ impl Takeovers {
 mod tests {
     use super::*;
 
+    fn at(index: u64) -> Option<Place> {
+        Some(Place::default().ahead(index))
+    }
+
     #[test]
     fn only_the_oldest_takeovers_are_forgotten_and_their_entries_count_as_unknown() {
-        let mut takeovers = Takeovers::new(0);
-        (1..=TAKEOVERS_MAX as u64 + 1).for_each(|it| takeovers.add(&it.to_be_bytes(), Some(it)));
+        let mut takeovers = Takeovers::new(Place::default());
+        (1..=TAKEOVERS_MAX as u64 + 1).for_each(|it| takeovers.add(&it.to_be_bytes(), at(it)));
         assert_eq!([1_u64, 2].map(|it| takeovers.has(&it.to_be_bytes())), [false, true]);
         assert_eq!([0, 1].map(|it| takeovers.may_have_after(b"any", it)), [true, false]);
+        assert_eq!([1, 2].map(|it| takeovers.may_have_since(b"any", it)), [true, false]);
     }
 
     #[test]
     fn new_call_hides_no_takeover_from_the_check_of_another_members_deletion() {
-        let mut takeovers = Takeovers::new(0);
-        takeovers.add(b"key", Some(5));
+        let mut takeovers = Takeovers::new(Place::default());
+        takeovers.add(b"key", at(5));
         takeovers.begin_call(b"key", 5);
         assert!(!takeovers.has(b"key"));
         takeovers.add(b"key", None);
