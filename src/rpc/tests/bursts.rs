@@ -313,6 +313,30 @@ fn slow_uploads_let_smaller_writes_pass_and_make_no_queued_one_time_out() {
 }
 
 #[test]
+fn slow_uploads_that_complete_together_make_no_other_wait_for_their_whole_excess() {
+    let mut fixture = Fixture::ready();
+    let request = put("large", 200_000);
+    let mut flood = [(); 20].map(|()| Writer::new(&mut fixture, 40, &request));
+    for _ in 0..3 {
+        for Writer { peer, uploads, sent_bytes } in &mut flood {
+            for (stream, data, sent) in uploads.iter_mut() {
+                peer.send(&mut fixture, &frame(0, 0, *stream, &data[*sent..][..1_000]));
+                (*sent, *sent_bytes) = (*sent + 1_000, *sent_bytes + 1_000);
+            }
+        }
+        fixture.now_ms += 700;
+        fixture.settle();
+    }
+    send_to_blocked_disk(&mut fixture, &mut flood);
+    fixture.now_ms += 200;
+    let reserved = |it: &Fixture| it.server.connections.large_messages.bytes();
+    let mut modest = [Writer::on("b:1", &mut fixture, 1, &put("modest", 100_000))];
+    complete(&mut fixture, &mut modest);
+    assert!(reserved(&fixture) > limits::LARGE_REQUESTS_BYTES_MAX, "{}", reserved(&fixture));
+    complete(&mut fixture, &mut flood);
+}
+
+#[test]
 fn large_read_request_does_not_wait_behind_large_writes() {
     let mut fixture = Fixture::of([MEMBER, 8, 9].map(|id| Member { id, ..Default::default() }));
     let mut writers = [Writer::new(&mut fixture, 30, &put("large", 1_000_000))];

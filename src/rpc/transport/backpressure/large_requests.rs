@@ -46,6 +46,11 @@ pub(crate) struct LargeRequestQueue {
     blocked: Vec<ConnId>,
     /// The bytes that were reserved for slow uploads at the last scan.
     slow_bytes: usize,
+    /// The reserved bytes that were freed since the last reservation. Slow uploads that complete can leave the budget far above its
+    /// limit. Half of what is freed is then given out again, so that others do not wait for the whole excess.
+    freed_bytes: usize,
+    /// The reserved bytes when `freed_bytes` was last updated.
+    noted_bytes: usize,
     /// Tracks whether the member is making progress: its last seen applied index, and the time in milliseconds at which
     /// it last applied an entry or was idle. Waiting large requests time out if that time is more than a request
     /// timeout ago.
@@ -318,6 +323,9 @@ impl Core {
     fn admit_queued(&mut self, connections: &mut Connections) {
         let large_requests = &mut self.large_requests;
         let max = self.node.memory_budget().client_share(limits::LARGE_REQUESTS_BYTES_MAX);
+        let reserved = large_requests.budget.reserved_bytes();
+        large_requests.freed_bytes += large_requests.noted_bytes.saturating_sub(reserved);
+        large_requests.noted_bytes = reserved;
         while let Some((user, id)) = large_requests.waiting.peek() {
             let large = connections.get(id).map(|it| &mut it.large);
             let (mut admitted, mut is_blocked) = (None, false);
@@ -331,14 +339,17 @@ impl Core {
                 if own > 0 && own + bytes > limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX {
                     is_blocked = true;
                 } else if all > slow && used - slow + bytes > max {
-                    // The connection keeps its place, so that smaller requests cannot starve this one.
-                    return;
+                    if large_requests.freed_bytes < 2 * bytes {
+                        // The connection keeps its place, so that smaller requests cannot starve this one.
+                        return;
+                    }
                 } else {
                     let share = (2 * max).saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
                     is_blocked = all > 0 && used + bytes > max && bytes > share;
                 }
                 if !is_blocked {
                     large.admit(stream, self.now_ms);
+                    (large_requests.freed_bytes, large_requests.noted_bytes) = (0, all + bytes);
                     admitted = Some((stream, bytes));
                     // No further input starts a compressed request.
                     self.needs_turn |= large.get(stream).is_some_and(|it| it.is_compressed);
