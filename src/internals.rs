@@ -68,6 +68,11 @@ pub fn never_postpone_checkpoints(node: &mut Node) {
     node.never_postpone_checkpoints();
 }
 
+/// Lets a restarted member serve before it has the entries that it has missed.
+pub fn skip_rejoining(node: &mut Node) {
+    node.skip_rejoining();
+}
+
 /// The writes that wait in the scheduler.
 pub fn waiting_writes(server: &Server) -> Vec<(ConnId, StreamId)> {
     server.waiting_writes()

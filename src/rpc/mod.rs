@@ -262,7 +262,7 @@ impl Server {
     }
 
     /// Whether the member is ready to serve clients. Normally it is ready once the cluster has a leader that has
-    /// committed an entry in its term.
+    /// committed an entry in its term, and the member has the entries that it has missed.
     ///
     /// Serializable reads and status requests need no leader. So a member with existing data also becomes ready in two
     /// other cases: it cannot reach a quorum, or it has not heard from a leader for three election timeouts.
@@ -274,7 +274,8 @@ impl Server {
         let has_state =
             node.has_store() && applied > FOUNDING_INDEX && applied >= node.raft().commit_index().0;
         let is_alone = node.raft().leader().is_none() && node.lacks_majority();
-        node.is_ready() || (has_state && (is_alone || node.is_leaderless()))
+        (node.is_ready() && !node.is_rejoining())
+            || (has_state && (is_alone || node.is_leaderless()))
     }
 
     /// Sets whether the member accepts clients although it is not ready yet. In that mode, it only reports its status

@@ -379,6 +379,9 @@ impl Member {
         if let Some(interval_ms) = self.params.lease_checkpoint_ms {
             node.checkpoint_leases_every(interval_ms);
         }
+        if !self.params.rejoins {
+            ringd::internals::skip_rejoining(&mut node);
+        }
         if !self.params.postpones_checkpoints {
             ringd::internals::never_postpone_checkpoints(&mut node);
         }

@@ -167,6 +167,8 @@ pub struct Params {
     pub snapshot_dirty_bytes: u64,
     /// Whether a light load postpones checkpoints, as in production. Most runs would then end before their first periodic one.
     pub postpones_checkpoints: bool,
+    /// Whether a restarted member catches up before it serves, as in production. Otherwise more clients meet a lagging member.
+    pub rejoins: bool,
     /// Whether members briefly delay a log write, so that it can include the next requests of clients that have just
     /// got a response.
     pub holds_writes: bool,
@@ -273,6 +275,7 @@ impl Params {
             large_from_us: calls.one_in(20).then(|| calls.below(faulty_us / 2 + 1)),
             replay_dirty_bytes: random.pick(&[256 << 10, 1 << 20, REPLAY_DIRTY_BYTES]),
             postpones_checkpoints: seed % 10 == 4,
+            rejoins: seed % 10 == 4 || seed % 20 == 9,
             holds_writes: random.one_in(2),
             snapshot_dirty_bytes: random.pick(&[256 << 10, 1 << 20, SNAPSHOT_DIRTY_BYTES]),
             older: releases.pick(&[0, 0, 300, 1_000]),

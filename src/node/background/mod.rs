@@ -74,7 +74,8 @@ pub(super) struct Background {
     /// range to the event loop, which reads it from disk before the checksums are verified.
     scrub_window: Option<Range<u64>>,
     last_slice_ms: u64,
-    last_load_ms: u64,
+    /// When the last entry was applied, or the member started.
+    pub last_load_ms: u64,
     pace: Pace,
     /// The store pages that the compaction or the defragmentation is waiting for.
     pages: PageWait,

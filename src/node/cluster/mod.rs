@@ -11,6 +11,7 @@ pub(super) mod level;
 pub(super) mod log_lines;
 pub(super) mod members;
 pub(super) mod peers;
+mod rejoining;
 pub(super) mod versions;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use failover::Failover;
 use flow_control::FlowControl;
 use leadership::Leadership;
 use peers::{AppendCounts, ContactPeriod};
+use rejoining::Rejoining;
 
 /// What this member knows of the others, besides the replicated member list.
 pub(super) struct ClusterState {
@@ -61,6 +63,7 @@ pub(super) struct ClusterState {
     /// The earliest time at which to propose this member's name and client URLs again.
     publish_retry_ms: u64,
     has_proposed_attributes: bool,
+    rejoining: Rejoining,
     /// A peer has sent entries that this release cannot decode, and the error has been logged.
     logged_undecodable_entries: bool,
 }
@@ -89,6 +92,7 @@ impl ClusterState {
             first_turn_ms: None,
             publish_retry_ms: 0,
             has_proposed_attributes: false,
+            rejoining: Rejoining::default(),
             logged_undecodable_entries: false,
         }
     }

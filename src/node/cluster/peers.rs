@@ -242,6 +242,7 @@ impl Node {
 
     pub(in crate::node) fn step(&mut self, message: raft::Message) {
         let is_of_member = self.applier.cluster.member(message.from.0).is_some();
+        self.cluster.rejoining.note(&message.body);
         // Other errors only mean that Raft has dropped the message, which is as harmless as losing it.
         if let Err(error) = self.raft.step(message)
             && error.is_fatal()

@@ -49,6 +49,27 @@ impl Net {
 }
 
 #[test]
+fn restarted_member_is_rejoining_until_it_has_what_it_has_missed_or_gets_no_further() {
+    for is_stalled in [false, true] {
+        let mut net = loaded();
+        let (leader, follower) = (net.leader(), net.follower());
+        net.stop(follower);
+        (0..100).for_each(|_| net.put_now(leader, "missed", &"x".repeat(100_000)));
+        let missed = net.node(leader).applier.applied_index();
+        net.start(follower);
+        net.until("a leader", |net| net.node(follower).raft().leader().is_some());
+        assert!(net.node(follower).is_rejoining() && !net.node(leader).is_rejoining());
+        let began_ms = net.node(follower).now_ms;
+        if is_stalled {
+            net.isolate(follower);
+        }
+        net.until("its end", |net| !net.node(follower).is_rejoining());
+        assert_eq!(net.node(follower).applier.applied_index() < missed, is_stalled);
+        assert_eq!(net.node(follower).now_ms - began_ms > 2_000, is_stalled);
+    }
+}
+
+#[test]
 fn joining_member_needs_only_one_snapshot_under_write_load() {
     let mut net = loaded();
     let leader = net.leader();
