@@ -172,7 +172,7 @@ impl Core {
     ) -> UnaryResult {
         // As in etcd's interceptors, the learner check comes before the permission check.
         if self.node.is_learner() && !is_for_learner(caller.method, &message) {
-            return error::NOT_FOR_LEARNER.into();
+            return self.refusal_of_learner(caller.method).into();
         }
         attempt!(self.authorize(credentials, caller.method, &message));
         match caller.method {

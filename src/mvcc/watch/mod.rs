@@ -388,6 +388,12 @@ impl<S: Copy> WatchHub<S> {
         })
     }
 
+    /// Whether a watcher is synced, and has been offered no event from `revision` on.
+    pub(crate) fn is_idle_since(&self, slot: WatcherSlot, revision: i64) -> bool {
+        let is_idle = self.get(slot).is_some_and(|it| it.next <= revision.min(self.notified));
+        is_idle && self.all_synced([slot])
+    }
+
     /// Whether the watcher was sent no events since the last call. Used for periodic progress notifications.
     pub fn was_quiet(&mut self, slot: WatcherSlot) -> bool {
         let exists = self.get(slot).is_some();

@@ -433,7 +433,7 @@ impl Core {
         // Of the streaming RPCs, a learner serves only Snapshot, which needs only local state.
         let is_open_to_learners = known.kind == Kind::Unary || known.method == Method::Snapshot;
         if !is_open_to_learners && self.node.is_learner() {
-            return Err(error::NOT_FOR_LEARNER);
+            return Err(self.refusal_of_learner(known.method));
         }
         let version = fields.client_api_version;
         if version.is_some_and(|version| std::str::from_utf8(version).is_err()) {

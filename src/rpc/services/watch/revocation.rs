@@ -47,6 +47,13 @@ const LOGIN_FAILED: RpcError = RpcError::new(
     Code::Unavailable,
     "ringd: the login timed out or its queue is full; log in again",
 );
+/// The Go client takes a learner's usual refusal as final, although it has other endpoints.
+const TRY_A_VOTER: RpcError = RpcError::new(
+    Code::Unavailable,
+    "ringd: this member is a learner; log in and watch at another",
+);
+/// The most watchers of an ending stream that are checked for a compaction since their last event.
+const IDLE_WATCHERS_MAX: usize = 2_000;
 /// Clients may resume for this long after `auth enable`, and after each sign that one still does. The limit ends the retries of
 /// one that cannot log in.
 const RESUME_MS: u64 = 60_000;
@@ -263,11 +270,19 @@ impl Core {
         self.now_ms < self.watch.revocations.resume_until_ms
     }
 
+    /// The error with which a learner refuses `method`.
+    pub(crate) fn refusal_of_learner(&self, method: Method) -> RpcError {
+        let may_resume = matches!(method, Method::Watch | Method::Authenticate)
+            && self.is_auth_enabled()
+            && self.are_watchers_resuming();
+        if may_resume { TRY_A_VOTER } else { error::NOT_FOR_LEARNER }
+    }
+
     /// Replaces a transient `error` of a login by one that a resuming watcher survives. The login may be that of a stream at another member.
     pub(crate) fn login_error(&mut self, error: RpcError) -> RpcError {
         let is_transient = matches!(error.code, Code::Unavailable | Code::DeadlineExceeded)
             || (error == error::TOO_MANY_REQUESTS && self.watch.revocations.has_forced_logins);
-        if !(is_transient && self.are_watchers_resuming()) {
+        if !(is_transient && self.are_watchers_resuming()) || error == TRY_A_VOTER {
             return error;
         }
         self.watch.revocations.resume_until_ms = self.now_ms + RESUME_MS;
@@ -440,11 +455,24 @@ impl Core {
         if lacks_token && !may_be_proxy {
             connection.forced_logins.note_ended_stream(self.now_ms);
             self.watch.revocations.has_forced_logins = true;
-            return match call.long {
-                // No trailers can be sent in the middle of a message.
-                Some(_) => self.reset_watch(connections, key, LOGIN_NEEDED.code),
-                None => self.fail(connections, key.connection, stream, LOGIN_NEEDED),
-            };
+            // No trailers can be sent in the middle of a message.
+            if call.long.is_some() {
+                return self.reset_watch(connections, key, LOGIN_NEEDED.code);
+            }
+            // A client resumes after its last event. If that revision is compacted, it needs to be told a later one.
+            let (hub, compacted) = (&self.watch.hub, self.node.applier.mvcc.compact_revision());
+            let header = self.header(hub.notified());
+            let watchers = call.watchers.iter().take(IDLE_WATCHERS_MAX);
+            let idle = watchers
+                .filter(|(_, it)| it.slot.is_some_and(|it| hub.is_idle_since(it, compacted)));
+            for watch_id in Vec::from_iter(idle.map(|(id, _)| *id)) {
+                self.metrics.sent(Method::Watch, 1);
+                connection.send_message(
+                    stream,
+                    Control { watch_id, ..Control::default() }.message(&header),
+                );
+            }
+            return self.fail(connections, key.connection, stream, LOGIN_NEEDED);
         }
         call.proxy.has_denial |= may_be_proxy;
         call.proxy.lacks_user |=

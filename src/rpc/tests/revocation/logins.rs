@@ -194,6 +194,46 @@ fn watcher_without_a_token_is_told_to_log_in_only_on_a_stream_from_before_auth_e
 }
 
 #[test]
+fn watcher_whose_last_event_is_compacted_learns_a_later_revision_before_its_stream_ends() {
+    let mut world = World::new();
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.token.clear();
+    let stream = world.watch(&["idle", "busy", "denied"]);
+    ["other", "other", "busy"].into_iter().for_each(|key| world.put(key));
+    world.ok("KV/Compact", &pb::CompactionRequest { revision: 3, physical: false });
+    world.send("Auth/AuthEnable", &pb::AuthEnableRequest {});
+    put_behind(&mut world, &["denied"]);
+    assert_eq!(world.user.status(stream).0, Some("14"));
+    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+    let progress = all.iter().filter(|it| !it.created && it.events.is_empty());
+    // The third watcher must not be told of revision 5, whose event it has not got.
+    assert_eq!(
+        Vec::from_iter(progress.map(|it| (it.watch_id, it.header.unwrap().revision))),
+        [(0, 4), (2, 4)]
+    );
+}
+
+#[test]
+fn learner_sends_watchers_and_logins_elsewhere_for_a_minute_after_auth_enable() {
+    let member = |id| Member { id, is_learner: id == MEMBER, ..Default::default() };
+    let mut learner = Fixture::of([MEMBER, 8].map(member));
+    learner.settle();
+    let enabled = std::mem::take(&mut World::new().fixture.server.node_mut().applier.auth);
+    learner.server.node_mut().applier.auth = enabled;
+    let mut peer = learner.connect();
+    for (ms, code) in [(0, "14"), (50_000, "14"), (10_000, "9")] {
+        learner.now_ms += ms;
+        learner.settle();
+        let watch = peer.open(&mut learner, WATCH, &[]);
+        let login = peer.call(&mut learner, LOGIN, &pb::AuthenticateRequest::default());
+        let read = peer.call(&mut learner, "/etcdserverpb.KV/Range", &pb::RangeRequest::default());
+        learner.settle();
+        peer.take(&mut learner);
+        assert_eq!([watch, login, read].map(|it| peer.status(it).0), [code, code, "9"].map(Some));
+    }
+}
+
+#[test]
 fn time_to_resume_lasts_while_watchers_resume_or_logins_wait() {
     let mut world = World::just_enabled();
     for round in 0..3 {
