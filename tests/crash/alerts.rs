@@ -211,6 +211,12 @@ impl Clients {
             let range = pb::RangeRequest { key: "alerts".into(), ..Default::default() };
             self.client.call("/etcdserverpb.KV/Range", &range).await;
         }
+        // Without a compaction, a load as light as this one postpones the next checkpoint beyond the test's timeout.
+        let status = self.client.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {});
+        let revision =
+            status.await.message::<pb::StatusResponse>().header.expect("a header").revision;
+        let compaction = pb::CompactionRequest { revision, physical: false };
+        self.client.call("/etcdserverpb.KV/Compact", &compaction).await;
         // This fails with FailedPrecondition, because there is no root user.
         self.client.call("/etcdserverpb.Auth/AuthEnable", &pb::AuthEnableRequest {}).await;
     }
