@@ -218,6 +218,7 @@ impl Node {
                 self.handle_offer(from, transfer, meta, length);
             }
             SnapshotMessage::Piece { transfer, offset, data } => {
+                self.cluster.rejoining.note_snapshot_chunk(self.now_ms);
                 self.handle_chunk(from, transfer, offset, &data);
             }
             SnapshotMessage::Received { transfer, offset } => {
@@ -242,7 +243,7 @@ impl Node {
 
     pub(in crate::node) fn step(&mut self, message: raft::Message) {
         let is_of_member = self.applier.cluster.member(message.from.0).is_some();
-        self.cluster.rejoining.note(&message.body);
+        self.cluster.rejoining.note(&message.body, self.now_ms);
         // Other errors only mean that Raft has dropped the message, which is as harmless as losing it.
         if let Err(error) = self.raft.step(message)
             && error.is_fatal()

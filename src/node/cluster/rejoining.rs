@@ -7,21 +7,31 @@
 use crate::node::Node;
 use crate::raft::{Body, LogIndex};
 
-/// A member that applies nothing for this many election timeouts serves what it has. Its disk may be full.
-const STALLED_ELECTIONS: u64 = 3;
+/// A member that receives and applies nothing for this many election timeouts serves what it has. Its disk may be full. The time
+/// must cover a change of the leader, and a large append on a slow link.
+const STALLED_ELECTIONS: u64 = 10;
 
 #[derive(Default)]
 pub(in crate::node) struct Rejoining {
     /// The commit index of the first append that this process has received.
     target: Option<LogIndex>,
+    /// When entries or a part of a snapshot last arrived.
+    received_ms: u64,
 }
 
 impl Rejoining {
     #[inline]
-    pub fn note(&mut self, message: &Body) {
-        if let Body::Append { commit, .. } = message {
+    pub fn note(&mut self, message: &Body, now_ms: u64) {
+        if let Body::Append { commit, entries, .. } = message {
             self.target.get_or_insert(*commit);
+            if !entries.is_empty() {
+                self.received_ms = now_ms;
+            }
         }
+    }
+
+    pub fn note_snapshot_chunk(&mut self, now_ms: u64) {
+        self.received_ms = now_ms;
     }
 }
 
@@ -29,12 +39,11 @@ impl Node {
     /// Whether this member may lack entries that were committed before it reached the leader, and is still getting them.
     pub(crate) fn is_rejoining(&self) -> bool {
         let applied = LogIndex(self.applier.applied_index());
-        let may_lack = self.cluster.rejoining.target.is_none_or(|target| applied < target);
-        let stalled_ms =
-            self.background.last_load_ms + STALLED_ELECTIONS * self.options.election_ms;
-        may_lack
-            && !self.raft.is_leader()
-            && (self.now_ms < stalled_ms || self.arriving().is_some())
+        let Rejoining { target, received_ms } = self.cluster.rejoining;
+        let progress_ms = received_ms.max(self.background.last_load_ms);
+        let is_stalled = self.now_ms >= progress_ms + STALLED_ELECTIONS * self.options.election_ms
+            && self.arriving().is_none();
+        target.is_none_or(|target| applied < target) && !self.raft.is_leader() && !is_stalled
     }
 
     /// Lets this member serve however far behind it is.

@@ -4,7 +4,8 @@ use super::cluster::{Net, member};
 use super::disasters::checkpoint;
 use super::*;
 use crate::membership::{Change, Member};
-use crate::raft::NodeId;
+use crate::node::message::SnapshotMessage;
+use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId};
 
 /// A three-member cluster with a few megabytes of data.
 fn loaded() -> Net {
@@ -65,7 +66,33 @@ fn restarted_member_is_rejoining_until_it_has_what_it_has_missed_or_gets_no_furt
         }
         net.until("its end", |net| !net.node(follower).is_rejoining());
         assert_eq!(net.node(follower).applier.applied_index() < missed, is_stalled);
-        assert_eq!(net.node(follower).now_ms - began_ms > 2_000, is_stalled);
+        assert_eq!(net.node(follower).now_ms - began_ms > 9_000, is_stalled);
+    }
+}
+
+#[test]
+fn member_is_rejoining_while_data_arrives_that_it_cannot_apply_yet() {
+    let mut net = loaded();
+    let (leader, follower) = (NodeId(net.leader()), net.follower());
+    let term = net.node(leader.0).raft().term();
+    // The predecessor of these entries is missing.
+    let prev = LogPosition { index: LogIndex(1_000), term };
+    let entry = Entry { index: LogIndex(1_001), term, kind: EntryKind::Normal, data: "".into() };
+    let body = Body::Append { prev, commit: prev.index, entries: vec![entry] };
+    let append = PeerMessage::Raft(Message { from: leader, to: NodeId(follower), term, body });
+    let chunk = SnapshotMessage::Piece { transfer: 1, offset: 0, data: "part".into() };
+    for message in [append, PeerMessage::Snapshot(chunk)] {
+        net.stop(follower);
+        net.start(follower);
+        net.isolate(follower);
+        for _ in 0..4 {
+            let node = net.node(follower);
+            node.receive(leader, message.clone(), node.now_ms);
+            net.run(5_000);
+            assert!(net.node(follower).is_rejoining());
+        }
+        net.run(6_000);
+        assert!(!net.node(follower).is_rejoining());
     }
 }
 
