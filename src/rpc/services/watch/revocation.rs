@@ -146,8 +146,13 @@ impl StreamSink<'_> {
                 let Some(Call::Watch(call)) = connection.calls.get(&stream) else { return false };
                 call.watchers.get(&to.id).is_some_and(|it| call.denies(self.auth, it))
             });
-        if is_denied {
-            self.denied.push(Denial { stream: to.stream, watch_id: to.id, next: first() });
+        if is_denied
+            && let Some((connection, stream)) = self.connections.stream(to.stream)
+            && let Some(Call::Watch(call)) = connection.calls.get_mut(&stream)
+        {
+            let next = first();
+            call.first_denied = Some(call.first_denied.map_or(next, |it| it.min(next)));
+            self.denied.push(Denial { stream: to.stream, watch_id: to.id, next });
         }
         is_denied
     }
@@ -461,10 +466,12 @@ impl Core {
             }
             // A client resumes after its last event. If that revision is compacted, it needs to be told a later one.
             let (hub, compacted) = (&self.watch.hub, self.node.applier.mvcc.compact_revision());
-            let header = self.header(hub.notified());
+            let revision = hub.notified().min(call.first_denied.map_or(i64::MAX, |it| it - 1));
+            let header = self.header(revision);
             let watchers = call.watchers.iter().take(IDLE_WATCHERS_MAX);
-            let idle = watchers
-                .filter(|(_, it)| it.slot.is_some_and(|it| hub.is_idle_since(it, compacted)));
+            let idle = watchers.filter(|(_, it)| {
+                it.slot.is_some_and(|it| hub.needs_progress(it, compacted, revision))
+            });
             for watch_id in Vec::from_iter(idle.map(|(id, _)| *id)) {
                 self.metrics.sent(Method::Watch, 1);
                 connection.send_message(

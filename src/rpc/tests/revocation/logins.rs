@@ -214,6 +214,38 @@ fn watcher_whose_last_event_is_compacted_learns_a_later_revision_before_its_stre
 }
 
 #[test]
+fn progress_at_the_end_of_a_stream_stays_before_every_event_that_was_denied() {
+    let mut world = World::new();
+    world.ok("Auth/AuthDisable", &pb::AuthDisableRequest {});
+    world.token.clear();
+    // The check of these streams takes two turns, so that the events reach the last stream first.
+    (0..30).for_each(|_| _ = world.watch(&["filler"; 100]));
+    ["other"; 3].into_iter().for_each(|key| world.put(key));
+    world.settle();
+    let stream = world.open(WATCH);
+    for key in ["idle", "second", "first"] {
+        let create =
+            pb::WatchCreateRequest { key: key.into(), start_revision: 2, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        world.user.message(&mut world.fixture, stream, &request, false);
+    }
+    world.settle();
+    world.ok("KV/Compact", &pb::CompactionRequest { revision: 4, physical: false });
+    let node = world.fixture.server.node_mut();
+    let root = Identity { user: "root".to_owned(), revision: u64::MAX };
+    node.propose_for(None, crate::auth::Kind::Enable as u32, &[]).unwrap();
+    for key in ["first", "second"] {
+        let put = pb::PutRequest { key: key.into(), ..Default::default() };
+        node.propose_for(Some(&root), Kind::Put as u32, &put.encode_to_vec()).unwrap();
+    }
+    world.settle();
+    assert_eq!(world.user.status(stream).0, Some("14"));
+    let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
+    let sent = all.iter().filter(|it| !it.created);
+    assert_eq!(Vec::from_iter(sent.map(|it| (it.watch_id, it.header.unwrap().revision))), [(0, 4)]);
+}
+
+#[test]
 fn learner_sends_watchers_and_logins_elsewhere_for_a_minute_after_auth_enable() {
     let member = |id| Member { id, is_learner: id == MEMBER, ..Default::default() };
     let mut learner = Fixture::of([MEMBER, 8].map(member));
