@@ -54,6 +54,8 @@ enum Step {
 #[derive(Debug)]
 pub struct Values {
     input: BytesMut,
+    /// The bytes that were taken from the allocation of `input`.
+    taken: usize,
     scanned: usize,
     /// The end of the last bracket, brace or comma that was scanned.
     delimited: usize,
@@ -66,6 +68,7 @@ impl Default for Values {
     fn default() -> Values {
         Values {
             input: BytesMut::new(),
+            taken: 0,
             scanned: 0,
             delimited: 0,
             state: State::BeginValue,
@@ -137,6 +140,11 @@ impl Values {
         self.state = State::BeginValue;
         let value = self.input.split_to(self.scanned).freeze();
         (self.scanned, self.delimited) = (0, 0);
+        self.taken += value.len();
+        // The limits count only the buffered bytes, so a stream must not keep the allocation of a long value.
+        if self.taken > self.input.len() {
+            (self.input, self.taken) = (BytesMut::from(&self.input[..]), 0);
+        }
         value
     }
 
@@ -332,6 +340,16 @@ fn invalid(c: u8, context: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stream_does_not_keep_the_memory_of_a_long_value() {
+        let mut values = Values::default();
+        values.push(format!("[\"{}\"] [1", "a".repeat(1 << 20)).as_bytes());
+        assert!(values.next_value().unwrap().is_some());
+        assert!(!values.input.try_reclaim(1 << 10));
+        values.push(b"]");
+        assert_eq!(values.next_value().unwrap().unwrap(), " [1]");
+    }
 
     /// Splits `text` into JSON values. Returns the values, and the syntax error if any. Also checks that feeding `text`
     /// byte by byte gives the same result.

@@ -47,6 +47,8 @@ pub struct Connection {
     /// Length of the prefix of `input` that is known not to contain the end of the headers.
     searched: usize,
     output: BytesMut,
+    /// The bytes that were taken from the allocation of `output`.
+    taken_bytes: usize,
     reading: Reading,
     /// The sequence number of the current request on this connection. HTTP/1.1 has no streams, so this number serves as
     /// the request's stream ID.
@@ -76,6 +78,7 @@ impl Default for Connection {
             input_bytes: 0,
             searched: 0,
             output: BytesMut::new(),
+            taken_bytes: 0,
             reading: Reading::Head,
             stream: StreamId(0),
             busy: false,
@@ -143,9 +146,10 @@ impl Connection {
         let taken = self.output.len().min(max);
         out.extend_from_slice(&self.output[..taken]);
         self.output.advance(taken);
-        // No limit counts the capacity that a large response leaves behind.
-        if self.output.is_empty() && taken > limits::HTTP1_INPUT_MAX_BYTES {
-            self.output = BytesMut::new();
+        self.taken_bytes += taken;
+        // The limits count only the unsent bytes, so the allocation must shrink with them.
+        if self.taken_bytes > self.output.len() {
+            (self.output, self.taken_bytes) = (BytesMut::from(&self.output[..]), 0);
         }
     }
 
@@ -573,6 +577,22 @@ mod tests {
 
     fn ok() -> Response {
         Response::of("text/plain", "x")
+    }
+
+    #[test]
+    fn output_keeps_little_more_memory_than_its_unsent_bytes() {
+        for step in [1_000, 32 << 10, 528 << 10] {
+            let (mut connection, mut sent) = (Connection::default(), Vec::new());
+            let response = Vec::from_iter((0..547_000).map(|it: u32| (it % 251) as u8));
+            connection.output.extend_from_slice(&response);
+            while connection.output_len() > 0 {
+                connection.take_output(step, &mut sent);
+                // This succeeds if the allocation has that much room.
+                let spare = 2 * connection.output_len() + 1;
+                assert!(!connection.output.try_reclaim(spare), "{step}: {}", sent.len());
+            }
+            assert!(sent == response);
+        }
     }
 
     #[test]
