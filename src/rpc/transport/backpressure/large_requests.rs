@@ -46,7 +46,7 @@ pub(crate) struct LargeRequestQueue {
     blocked: Vec<ConnId>,
     /// The bytes that were reserved for slow uploads at the last scan.
     slow_bytes: usize,
-    /// The reserved bytes that were freed since the last reservation. Slow uploads that complete can leave the budget far above its
+    /// The reserved bytes that were freed since the last reservation within the limit. Slow uploads that complete can leave the budget far above its
     /// limit. Half of what is freed is then given out again, so that others do not wait for the whole excess.
     freed_bytes: usize,
     /// The reserved bytes when `freed_bytes` was last updated.
@@ -104,6 +104,16 @@ impl Connection {
             Sender::Http1(http1) => http1.release(),
             Sender::None => {}
         }
+    }
+
+    /// What a reservation counts towards its client's share: the size of its entry, which takes that much longer to propose.
+    fn upload_cost(&self, (stream, bytes): (StreamId, usize)) -> u64 {
+        // The entry of such a call has its name up to six times.
+        let is_lock = matches!(
+            self.calls.get(&stream).and_then(Call::method),
+            Some(Method::Lock | Method::Campaign)
+        );
+        bytes as u64 * if is_lock { 6 } else { 1 }
     }
 
     fn narrow_windows(&mut self, is_narrow: bool) {
@@ -328,7 +338,7 @@ impl Core {
         large_requests.noted_bytes = reserved;
         while let Some((user, id)) = large_requests.waiting.peek() {
             let large = connections.get(id).map(|it| &mut it.large);
-            let (mut admitted, mut is_blocked) = (None, false);
+            let (mut admitted, mut is_blocked, mut freed_bytes) = (None, false, 0);
             if let Some(large) = large
                 && let Some((stream, bytes)) = large.first_queued()
             {
@@ -339,24 +349,28 @@ impl Core {
                 if own > 0 && own + bytes > limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX {
                     is_blocked = true;
                 } else if all > slow && used - slow + bytes > max {
-                    if large_requests.freed_bytes < 2 * bytes {
-                        // The connection keeps its place, so that smaller requests cannot starve this one.
+                    // The connection keeps its place, so that smaller requests cannot starve this one.
+                    let Some(left) = large_requests.freed_bytes.checked_sub(2 * bytes) else {
                         return;
-                    }
+                    };
+                    freed_bytes = left;
                 } else {
                     let share = (2 * max).saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
                     is_blocked = all > 0 && used + bytes > max && bytes > share;
                 }
                 if !is_blocked {
                     large.admit(stream, self.now_ms);
-                    (large_requests.freed_bytes, large_requests.noted_bytes) = (0, all + bytes);
+                    (large_requests.freed_bytes, large_requests.noted_bytes) =
+                        (freed_bytes, all + bytes);
                     admitted = Some((stream, bytes));
                     // No further input starts a compressed request.
                     self.needs_turn |= large.get(stream).is_some_and(|it| it.is_compressed);
                 }
             }
             large_requests.waiting.pop();
-            large_requests.waiting.charge(user, id, admitted.map_or(0, |(_, bytes)| bytes as u64));
+            let cost =
+                connections.get(id).zip(admitted).map(|(it, admitted)| it.upload_cost(admitted));
+            large_requests.waiting.charge(user, id, cost.unwrap_or(0));
             if is_blocked {
                 large_requests.blocked.push(id);
             } else if let Some(connection) = connections.touch(id) {
