@@ -72,6 +72,8 @@ pub const LONG_ENTRY_READS_COST: u64 = QUANTUM_COST;
 pub const FEW_CALLS: usize = 32;
 /// One that has long had far fewer stays modest for this many further calls. Otherwise one stall would make it part of a flood.
 pub const CREDIT_CALLS_MAX: u16 = 4_096;
+/// The cost of each byte of a TLS record's header and tag. Those have 22 bytes, and a short record takes about half a microsecond.
+pub(crate) const RECORD_OVERHEAD_COST: usize = 20;
 /// The highest limit on the cost of the input before a turn.
 pub const INPUT_COST_MAX: u64 = 3 * TURN_COST;
 /// Once the signatures of JWTs have cost this much in a turn, calls with further new ones wait for the scheduler.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::connection::Protocol;
 use crate::h2::{IoVectors, Sink};
+use crate::rpc::limits;
 use crate::rpc::metrics::Count;
 use crate::rpc::traffic::client::Client;
 use crate::rpc::{ConnId, Server, Unfinished};
@@ -55,9 +56,15 @@ pub(crate) trait SizedReads: Endpoint {
     /// The recent input of an HTTP/2 connection for each call.
     fn bytes_per_call(&mut self, id: ConnId) -> Option<usize>;
     fn unfinished(&mut self, id: ConnId) -> Unfinished;
+    /// Counts the headers and tags of received TLS records as input. A client can make a record of each byte.
+    fn charge_records(&mut self, overhead_bytes: usize);
 }
 
 impl SizedReads for Server {
+    fn charge_records(&mut self, overhead_bytes: usize) {
+        self.core.scheduler.received += (overhead_bytes * limits::RECORD_OVERHEAD_COST) as u64;
+    }
+
     fn calls_per_read(&self) -> usize {
         self.connections.calls_per_read()
     }

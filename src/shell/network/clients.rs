@@ -171,6 +171,10 @@ impl Clients {
         self.wake.notify();
     }
 
+    pub(super) fn charge_records(&self, overhead_bytes: usize) {
+        self.endpoint.borrow_mut().charge_records(overhead_bytes);
+    }
+
     pub fn pause(&self, connection: &Rc<Connection>) {
         self.paused.borrow_mut().push(connection.clone());
     }

@@ -254,8 +254,9 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     loop {
         size.limit(&connection);
         let mut has_data = false;
-        let take = |data| {
+        let take = |data, overhead_bytes| {
             has_data = true;
+            clients.charge_records(overhead_bytes);
             if connection.is_open() {
                 clients.received(&connection, data);
             }

@@ -393,7 +393,7 @@ async fn read_all(reactor: Rc<Reactor>, peer: Rc<Peer>) {
 
 async fn read_tls(reactor: &Rc<Reactor>, peer: &Rc<Peer>, session: &RefCell<Session>) {
     loop {
-        let take = |data| {
+        let take = |data, _| {
             if peer.open.get() {
                 reactor.peers().received(reactor, peer, data);
             }

@@ -317,6 +317,10 @@ fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -
 }
 
 impl SizedReads for IoWorker {
+    fn charge_records(&mut self, overhead_bytes: usize) {
+        self.outbox.input_bytes += overhead_bytes;
+    }
+
     fn calls_per_read(&self) -> usize {
         self.calls_per_read
     }

@@ -21,16 +21,16 @@ pub enum ReadOutcome {
 }
 
 /// Reads up to `bytes_max` from the socket once, and decrypts the data into the buffer `input`. Calls `take` with each decrypted
-/// chunk, and with at most `bytes_max` in all. The rest of a record stays in `session` for the next call.
+/// chunk, and with at most `bytes_max` in all. It also gets about the bytes by which the chunk's records were longer. The rest of a record stays in `session` for the next call.
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
     (ciphertext, bytes_max): (&RefCell<Vec<u8>>, usize),
     input: &RefCell<Input>,
-    mut take: impl FnMut(Bytes),
+    mut take: impl FnMut(Bytes, usize),
 ) -> ReadOutcome {
     // Data may also have arrived with the end of the handshake.
-    match deliver(session, input, bytes_max, &mut take) {
+    match deliver(session, input, bytes_max, &mut |data| take(data, 0)) {
         0 if session.borrow().has_ended() => return ReadOutcome::End,
         0 => {}
         bytes => return ReadOutcome::Some { filled: bytes == bytes_max },
@@ -64,11 +64,17 @@ fn decrypt(
     session: &RefCell<Session>,
     input: &RefCell<Input>,
     (mut received, bytes_max): (&[u8], usize),
-    take: &mut impl FnMut(Bytes),
+    take: &mut impl FnMut(Bytes, usize),
 ) -> Result<usize, String> {
     let mut delivered = 0;
     while !received.is_empty() {
+        let before = received.len();
         let fed = session.borrow_mut().feed(&mut received);
+        let mut fed_bytes = before - received.len();
+        let take = &mut |data: Bytes| {
+            let overhead_bytes = std::mem::take(&mut fed_bytes).saturating_sub(data.len());
+            take(data, overhead_bytes);
+        };
         if let Err(error) = fed {
             // Data that precedes an error is delivered too.
             deliver(session, input, usize::MAX, take);
@@ -121,11 +127,31 @@ mod tests {
             }
             for chunk in wire.chunks(bytes_max) {
                 let before = heard.len();
-                decrypt(&server, &input, (chunk, bytes_max), &mut |it| heard.extend(it)).unwrap();
+                decrypt(&server, &input, (chunk, bytes_max), &mut |it, _| heard.extend(it))
+                    .unwrap();
                 assert!(heard.len() - before <= bytes_max);
                 while deliver(&server, &input, bytes_max, &mut |it| heard.extend(it)) > 0 {}
             }
             assert!(heard == said);
+        }
+    }
+
+    #[test]
+    fn only_short_records_have_much_overhead() {
+        for (record_bytes, expected) in [(1, 21_000..22_001), (16_384, 0..22 * 1_000)] {
+            let (server, mut client) = crate::tls::tests::sessions();
+            let (server, input) = (RefCell::new(server), RefCell::default());
+            let mut overhead = 0;
+            for _ in 0..10 {
+                let mut wire = Vec::new();
+                for _ in 0..100 {
+                    let mut record = vec![7; record_bytes];
+                    client.seal(&mut record).unwrap();
+                    wire.extend(record);
+                }
+                decrypt(&server, &input, (&wire, usize::MAX), &mut |_, it| overhead += it).unwrap();
+            }
+            assert!(expected.contains(&overhead), "{record_bytes}: {overhead}");
         }
     }
 }
