@@ -350,6 +350,7 @@ fn unlock_and_cancel(flood: &mut Flood, is_first: bool, calls: Vec<(usize, u32)>
         flood.call(0, "/etcdserverpb.KV/DeleteRange", &unlock);
     }
     cancel_all(flood, calls);
+    (0..10).for_each(|_| flood.turn());
     flood.expect_turns_until(|it| it.fixture.server.core.locks.cleanups.is_empty());
     assert_eq!(["l/1", "l/2"].map(|it| has_key(&flood.fixture, it)), [!is_first, is_first]);
 }
@@ -370,7 +371,14 @@ fn key_with_which_a_mutex_has_waited_since_before_the_call_stays_once_it_holds_t
         let lock = LockRequest { name: "l".into(), lease: 2 };
         let call = flood.peers[0].call(&mut flood.fixture, LOCK, &lock);
         (0..10).for_each(|_| flood.turn());
-        unlock_and_cancel(&mut flood, is_first, vec![(0, call)]);
+        if is_searching && !is_first {
+            // The member knows of the mutex, so its key stays even while it waits.
+            cancel_all(&mut flood, vec![(0, call)]);
+            (0..10).for_each(|_| flood.turn());
+            assert_eq!(keys(&flood.fixture), 2);
+        } else {
+            unlock_and_cancel(&mut flood, is_first, vec![(0, call)]);
+        }
     }
 }
 

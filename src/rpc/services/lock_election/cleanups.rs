@@ -234,7 +234,9 @@ impl Core {
 
     pub(super) fn queue_cleanup(&mut self, cleanup: Cleanup) {
         self.find_takeovers();
-        if self.locks.cleanups.takeovers.as_ref().is_some_and(|it| it.has(&cleanup.key)) {
+        let is_taken =
+            |it: &Takeovers| it.has(&cleanup.key) || it.has_since(&cleanup.key, cleanup.created);
+        if self.locks.cleanups.takeovers.as_ref().is_some_and(is_taken) {
             return;
         }
         // Older members do not rewrite a key that they find (rule 2), so the cleanup is attempted only once, as in etcd.
@@ -332,7 +334,7 @@ impl Core {
         if !self.node.has_older_members() {
             mark_searched(self.node.applier.applied_index(), &mut txn);
         }
-        let may_be_taken = self.takeovers().may_have_since(&cleanup.key, cleanup.created);
+        let may_be_taken = self.takeovers().may_lack_since(cleanup.created);
         cleanup.transaction(may_be_taken).encode(&mut txn).expect("a vector grows");
         // Propose as root, because the caller may have lost its permissions meanwhile.
         let root = self.node.applier.auth.root();

@@ -126,14 +126,20 @@ impl Takeovers {
         index < last.map_or(0, |it| it.place.index).max(self.unknown.index)
     }
 
-    /// Whether an entry may have taken `key` over, or created it, since it was created at this `revision`.
-    pub fn may_have_since(&self, key: &[u8], revision: i64) -> bool {
-        let last = self.by_hash.get(&FxBuildHasher.hash_one(key));
-        revision <= last.map_or(0, |it| it.place.revision).max(self.unknown.revision)
+    /// Whether a known entry may have taken `key` over, or created it, since it was created at this `revision`.
+    pub fn has_since(&self, key: &[u8], revision: i64) -> bool {
+        self.by_hash
+            .get(&FxBuildHasher.hash_one(key))
+            .is_some_and(|it| revision <= it.place.revision)
+    }
+
+    /// Whether takeovers may be missing of a key that was created at this `revision`.
+    pub fn may_lack_since(&self, revision: i64) -> bool {
+        revision <= self.unknown.revision
     }
 
     /// Ends a takeover of `key` up to the index `applied`, because a new call begins after it. One that is only proposed may have
-    /// been given up. It counts again if it reaches the log. A mutex may still wait, so [`Takeovers::may_have_since`] does not change.
+    /// been given up. It counts again if it reaches the log. A mutex may still wait, so [`Takeovers::has_since`] does not change.
     pub fn begin_call(&mut self, key: &[u8], applied: u64) {
         if let Some(last) = self.by_hash.get_mut(&FxBuildHasher.hash_one(key)) {
             last.is_over |= last.place.index <= applied;
@@ -166,7 +172,7 @@ mod tests {
         (1..=TAKEOVERS_MAX as u64 + 1).for_each(|it| takeovers.add(&it.to_be_bytes(), at(it)));
         assert_eq!([1_u64, 2].map(|it| takeovers.has(&it.to_be_bytes())), [false, true]);
         assert_eq!([0, 1].map(|it| takeovers.may_have_after(b"any", it)), [true, false]);
-        assert_eq!([1, 2].map(|it| takeovers.may_have_since(b"any", it)), [true, false]);
+        assert_eq!([1, 2].map(|it| takeovers.may_lack_since(it)), [true, false]);
     }
 
     #[test]
