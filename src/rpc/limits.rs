@@ -292,7 +292,7 @@ pub const UNSCANNED_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum total size of the headers of an HTTP/1.1 request (Go's `DefaultMaxHeaderBytes`).
 pub const HTTP1_HEADER_MAX_BYTES: usize = 1 << 20;
-/// Maximum number of headers in an HTTP/1.1 request. Go's HTTP server does not limit their number.
+/// Maximum number of headers in an HTTP/1.1 request, and in one of HTTP/2 that is not gRPC. Go's HTTP server does not limit their number.
 pub const HTTP1_HEADERS_MAX: usize = 256;
 
 /// Maximum total size of the path, query, host and `Origin` header of a request for an HTTP page, such as `/health`.

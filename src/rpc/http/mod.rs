@@ -33,8 +33,8 @@ use host_check::HostCheck;
 pub struct Request {
     pub method: String,
     pub path: String,
-    /// The query parameters in order, still percent-encoded.
-    query: Vec<(String, String)>,
+    /// Still percent-encoded. It is split only on demand, because a short query can have thousands of parameters.
+    query: String,
     /// The headers, with names in lower case.
     pub fields: Vec<(String, Bytes)>,
     pub host: String,
@@ -42,7 +42,8 @@ pub struct Request {
 
 impl Request {
     pub fn new(method: &str, target: &str, host: &str, fields: Vec<(String, Bytes)>) -> Request {
-        let (path, query) = split_target(target);
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let (path, query) = (path.to_owned(), query.to_owned());
         Request { method: method.to_owned(), path, query, fields, host: host.to_owned() }
     }
 
@@ -52,37 +53,31 @@ impl Request {
         Request::new(&text(&head.method), &text(&head.path), &text(&head.authority), fields)
     }
 
+    /// The names and values of the query's parameters, in order.
+    fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+    }
+
     fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let named = self.query.iter().filter(move |(key, _)| key == name);
-        named.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+        let named = self.parameters().filter(move |(key, _)| *key == name);
+        named.map(|(_, value)| value).filter(|value| !value.is_empty())
     }
 
     /// Bytes of memory that the path, host, query and headers take.
     pub fn header_bytes(&self) -> usize {
-        let of_value = |(name, value): &(String, String)| name.len() + value.len();
-        let of_field = |(name, value): &(String, Bytes)| name.len() + value.len();
-        let query: usize = self.query.iter().map(of_value).sum();
+        let of_field = |field: &(String, Bytes)| size_of_val(field) + field.0.len() + field.1.len();
         let fields: usize = self.fields.iter().map(of_field).sum();
-        self.path.len() + self.host.len() + query + fields
+        self.path.len() + self.host.len() + self.query.len() + fields
     }
 
     fn has(&self, name: &str) -> bool {
-        self.query.iter().any(|(key, _)| key == name)
+        self.parameters().any(|(key, _)| key == name)
     }
 
     /// The first header with this name, which must be in lower case.
     pub fn field(&self, name: &str) -> Option<&Bytes> {
         self.fields.iter().find(|(known, _)| known == name).map(|(_, value)| value)
     }
-}
-
-fn split_target(target: &str) -> (String, Vec<(String, String)>) {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (name.to_owned(), value.to_owned())
-    });
-    (path.to_owned(), pairs.collect())
 }
 
 /// Response headers, with names capitalized as for HTTP/1.1. HTTP/2 sends them in lower case.
@@ -129,6 +124,10 @@ impl Response {
         )
     }
 
+    pub(in crate::rpc) fn headers_too_large() -> Response {
+        Response::text(431, "Request Header Fields Too Large\n")
+    }
+
     fn not_found() -> Response {
         Response::text(404, "404 page not found\n")
     }
@@ -168,8 +167,7 @@ impl Core {
         request.fields.retain(|(name, _)| name == "origin");
         if request.header_bytes() > limits::PLAIN_HEADER_MAX_BYTES {
             if let Some(connection) = connections.touch(id) {
-                connection
-                    .respond(stream, Response::text(431, "Request Header Fields Too Large\n"));
+                connection.respond(stream, Response::headers_too_large());
             }
             return;
         }

@@ -6,6 +6,7 @@ use super::fixture::{Fixture, Peer, frame};
 use crate::grpc;
 use crate::h2::encode_block;
 use crate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request};
+use crate::rpc::http::Request;
 use crate::rpc::{ConnId, ListenerKind};
 
 fn post(
@@ -52,6 +53,30 @@ fn gateway_calls_work_over_http2_with_split_bodies() {
     assert_eq!(text(&peer, 5), r#"{"code":3,"message":"unexpected EOF"}"#);
     post(&mut fixture, &mut peer, 7, "/v3/nowhere", &["{}"], true);
     assert_eq!(text(&peer, 7), r#"{"code":5,"message":"Not Found"}"#);
+}
+
+#[test]
+fn headers_and_queries_of_many_parts_are_refused_or_count_with_their_memory() {
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    for (stream, count, expected) in [(1, 256, r#"{"header":"#), (3, 257, "Request Header Fields")]
+    {
+        let mut fields: Vec<(&[u8], &[u8])> = vec![
+            (b":method", b"POST"),
+            (b":scheme", b"http"),
+            (b":path", b"/v3/maintenance/status"),
+            (b":authority", b"test"),
+        ];
+        fields.resize(4 + count, (b"a", b""));
+        peer.send(&mut fixture, &frame(1, 4, stream, &encode_block(&fields)));
+        peer.send(&mut fixture, &frame(0, 1, stream, b"{}"));
+        fixture.settle();
+        peer.take(&mut fixture);
+        assert!(text(&peer, stream).starts_with(expected), "{}", text(&peer, stream));
+    }
+    let fields = vec![(String::new(), Default::default()); 200];
+    let request = Request::new("GET", &format!("/?{}", "=&".repeat(1_000)), "", fields);
+    assert_eq!(request.header_bytes(), 1 + 2_000 + 200 * size_of::<(String, Bytes)>());
 }
 
 #[test]

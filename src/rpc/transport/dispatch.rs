@@ -150,6 +150,13 @@ impl Server {
 
     /// Handles the headers of a request that is not a gRPC call.
     fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHeaders>, now_ms: u64) {
+        // A header can take one byte on the wire, and far more time and memory here.
+        if head.fields().nth(limits::HTTP1_HEADERS_MAX).is_some() {
+            if let Some(connection) = self.connections.touch(id) {
+                connection.respond(stream, Response::headers_too_large());
+            }
+            return;
+        }
         let mut request = Request::of_http2(&head);
         let Some(path) = mux::unescaped(&request.path) else {
             if let Some(connection) = self.connections.touch(id) {
