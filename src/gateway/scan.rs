@@ -120,8 +120,7 @@ impl Values {
         }
         // Whitespace after the last value is not a truncated value.
         if self.input.iter().all(|byte| is_space(*byte)) {
-            self.input.clear();
-            self.scanned = 0;
+            (self.input, self.taken, self.scanned) = (BytesMut::new(), 0, 0);
             return Ok(None);
         }
         // End of input terminates a number, as a space would.
@@ -349,6 +348,9 @@ mod tests {
         assert!(!values.input.try_reclaim(1 << 10));
         values.push(b"]");
         assert_eq!(values.next_value().unwrap().unwrap(), " [1]");
+        values.push(&[b' '; 1 << 16]);
+        values.end();
+        assert!(values.next_value().unwrap().is_none() && !values.input.try_reclaim(1 << 10));
     }
 
     /// Splits `text` into JSON values. Returns the values, and the syntax error if any. Also checks that feeding `text`
