@@ -252,6 +252,10 @@ pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
     let mut size = ReadSize::FIRST;
     loop {
+        // Nothing pauses a closed connection, so its input is discarded without the work of decrypting it.
+        if !connection.is_open() {
+            return read_all(clients, connection.clone()).await;
+        }
         size.limit(&connection);
         let mut has_data = false;
         let take = |data, overhead_bytes| {
