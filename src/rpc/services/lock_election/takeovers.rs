@@ -82,6 +82,8 @@ pub struct Takeovers {
     by_hash: FxHashMap<u64, Takeover>,
     /// The keys of `by_hash`, oldest first.
     order: VecDeque<u64>,
+    /// The keys of `by_hash` whose entry was not applied yet, in the order of the log.
+    unapplied: VecDeque<u64>,
     /// Takeovers up to here may be missing.
     unknown: Place,
 }
@@ -89,7 +91,20 @@ pub struct Takeovers {
 impl Takeovers {
     /// The entries after `applied` will be searched.
     pub fn new(applied: Place) -> Takeovers {
-        Takeovers { by_hash: FxHashMap::default(), order: VecDeque::new(), unknown: applied }
+        let (by_hash, order, unapplied) = Default::default();
+        Takeovers { by_hash, order, unapplied, unknown: applied }
+    }
+
+    /// Lowers the revisions of the takeovers up to `applied`. They were estimated as if every entry made a revision.
+    pub fn note_applied(&mut self, applied: Place) {
+        while let Some(hash) = self.unapplied.front() {
+            match self.by_hash.get_mut(hash).map(|it| &mut it.place) {
+                Some(place) if place.index > applied.index => return,
+                Some(place) => place.revision = place.revision.min(applied.revision),
+                None => {}
+            }
+            self.unapplied.pop_front();
+        }
     }
 
     /// Notes that the entries up to `place` were not searched.
@@ -108,6 +123,9 @@ impl Takeovers {
         });
         let is_proposed = place.is_none();
         *last = Takeover { place: place.unwrap_or(last.place), is_proposed, is_over: false };
+        if !is_proposed && self.unapplied.len() < TAKEOVERS_MAX {
+            self.unapplied.push_back(hash);
+        }
         if self.order.len() > TAKEOVERS_MAX
             && let Some(oldest) = self.order.pop_front().and_then(|it| self.by_hash.remove(&it))
         {
@@ -173,6 +191,15 @@ mod tests {
         assert_eq!([1_u64, 2].map(|it| takeovers.has(&it.to_be_bytes())), [false, true]);
         assert_eq!([0, 1].map(|it| takeovers.may_have_after(b"any", it)), [true, false]);
         assert_eq!([1, 2].map(|it| takeovers.may_lack_since(it)), [true, false]);
+    }
+
+    #[test]
+    fn takeover_behind_entries_without_a_revision_does_not_count_for_a_key_created_later() {
+        let mut takeovers = Takeovers::new(Place::default());
+        takeovers.add(b"key", at(100));
+        takeovers.note_applied(Place { index: 99, revision: 1 });
+        takeovers.note_applied(Place { index: 100, revision: 2 });
+        assert_eq!([2, 3].map(|it| takeovers.has_since(b"key", it)), [true, false]);
     }
 
     #[test]
