@@ -402,6 +402,7 @@ impl Node {
             self.advance_raft();
         }
         self.receive_snapshot();
+        self.continue_rejoining();
         // A read view needs a store without uncommitted changes, which holds once the batch is applied.
         self.send_snapshots()?;
         self.read_back();

@@ -218,7 +218,7 @@ impl Node {
                 self.handle_offer(from, transfer, meta, length);
             }
             SnapshotMessage::Piece { transfer, offset, data } => {
-                self.cluster.rejoining.note_snapshot_chunk(self.now_ms);
+                self.note_snapshot_chunk();
                 self.handle_chunk(from, transfer, offset, &data);
             }
             SnapshotMessage::Received { transfer, offset } => {

@@ -71,6 +71,31 @@ fn restarted_member_is_rejoining_until_it_has_what_it_has_missed_or_gets_no_furt
 }
 
 #[test]
+fn member_is_rejoining_until_it_catches_up_quickly_with_what_was_written_meanwhile() {
+    for (is_slow, is_far_ahead) in [(false, true), (true, false), (true, true)] {
+        let mut net = loaded();
+        let (leader, follower) = (NodeId(net.leader()), net.follower());
+        net.stop(follower);
+        net.start(follower);
+        net.isolate(follower);
+        let (term, last) =
+            (net.node(leader.0).raft().term(), net.node(follower).raft().last_index());
+        let entry = Entry { index: last.next(), term, kind: EntryKind::Normal, data: "".into() };
+        let later = LogIndex(last.0 + if is_far_ahead { 1_000 } else { 1 });
+        for (entries, commit) in [(vec![], last.next()), (vec![entry], later)] {
+            let pause_ms = if entries.is_empty() && is_slow { 4_000 } else { 100 };
+            let body = Body::Append { prev: LogPosition { index: last, term }, commit, entries };
+            let node = net.node(follower);
+            let append = Message { from: leader, to: NodeId(follower), term, body };
+            node.receive(leader, PeerMessage::Raft(append), node.now_ms);
+            net.run(pause_ms);
+        }
+        assert_eq!(net.node(follower).applier.applied_index(), last.0 + 1);
+        assert_eq!(net.node(follower).is_rejoining(), is_slow && is_far_ahead);
+    }
+}
+
+#[test]
 fn member_is_rejoining_while_data_arrives_that_it_cannot_apply_yet() {
     let mut net = loaded();
     let (leader, follower) = (NodeId(net.leader()), net.follower());

@@ -217,6 +217,7 @@ impl Peers {
             return self.lost(reactor, peer, "");
         }
         self.snapshot_connection.replace(Rc::downgrade(peer));
+        reactor.server().borrow_mut().node_mut().note_snapshot_chunk();
         let (arriving, arrived) = match arriving.write(&reactor.database_path()).await {
             Ok(written) => written,
             Err(error) => {
