@@ -388,15 +388,14 @@ impl<S: Copy> WatchHub<S> {
         })
     }
 
-    /// Whether a watcher's client may still be at a `compacted` revision, although the watcher is synced, and has been offered no
-    /// event after `revision`. The hub does not know what the sink has done with an event.
-    pub(crate) fn needs_progress(&self, slot: WatcherSlot, compacted: i64, revision: i64) -> bool {
+    /// Whether a watcher's client may still be at a `compacted` revision, although it can be told of progress up to
+    /// [`WatchHub::notified`]. The hub does not know what the sink has done with an event.
+    pub(crate) fn needs_progress(&self, slot: WatcherSlot, compacted: i64) -> bool {
         let Some(watcher) = self.get(slot).filter(|_| self.all_synced([slot])) else {
             return false;
         };
         // Catching up advances `next` without a message.
-        let is_old = watcher.next <= compacted || (1..compacted).contains(&watcher.start_revision);
-        is_old && revision <= self.notified && watcher.next <= revision + 1
+        watcher.next <= compacted || (1..compacted).contains(&watcher.start_revision)
     }
 
     /// Whether the watcher was sent no events since the last call. Used for periodic progress notifications.

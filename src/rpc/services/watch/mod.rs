@@ -94,8 +94,8 @@ pub struct WatchCall {
     who: Option<Box<Identity>>,
     /// Whether its JWT was of an auth revision that this member had not reached.
     has_newer_token: bool,
-    /// The earliest revision whose event a watcher has not got because it was denied.
-    first_denied: Option<i64>,
+    /// The first revision that each watcher has not got, from the denial of its events until its end.
+    denied: BTreeMap<i64, i64>,
     subscription: early_progress::Subscription,
     proxy: grpc_proxy::StreamState,
 }
@@ -127,7 +127,7 @@ impl WatchCall {
             tag,
             who: None,
             has_newer_token: false,
-            first_denied: None,
+            denied: BTreeMap::new(),
             subscription: Default::default(),
         }
     }

@@ -151,7 +151,7 @@ impl StreamSink<'_> {
             && let Some(Call::Watch(call)) = connection.calls.get_mut(&stream)
         {
             let next = first();
-            call.first_denied = Some(call.first_denied.map_or(next, |it| it.min(next)));
+            call.denied.entry(to.id).or_insert(next);
             self.denied.push(Denial { stream: to.stream, watch_id: to.id, next });
         }
         is_denied
@@ -438,6 +438,7 @@ impl Core {
         let Denial { stream: key, watch_id, next } = denial;
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        let first_denied = call.denied.remove(&watch_id);
         let Some(watching @ &Watching { slot: Some(slot), bytes, .. }) =
             call.watchers.get(&watch_id)
         else {
@@ -466,18 +467,19 @@ impl Core {
             }
             // A client resumes after its last event. If that revision is compacted, it needs to be told a later one.
             let (hub, compacted) = (&self.watch.hub, self.node.applier.mvcc.compact_revision());
-            let revision = hub.notified().min(call.first_denied.map_or(i64::MAX, |it| it - 1));
-            let header = self.header(revision);
+            let progress = |(&id, watching): (&i64, &Watching)| {
+                let slot = watching.slot?;
+                // The hub counts denied events as delivered.
+                match if id == watch_id { first_denied } else { call.denied.get(&id).copied() } {
+                    Some(next) => (1..next).contains(&compacted).then_some((id, next - 1)),
+                    None => hub.needs_progress(slot, compacted).then_some((id, hub.notified())),
+                }
+            };
             let watchers = call.watchers.iter().take(IDLE_WATCHERS_MAX);
-            let idle = watchers.filter(|(_, it)| {
-                it.slot.is_some_and(|it| hub.needs_progress(it, compacted, revision))
-            });
-            for watch_id in Vec::from_iter(idle.map(|(id, _)| *id)) {
+            for (watch_id, revision) in Vec::from_iter(watchers.filter_map(progress)) {
+                let control = Control { watch_id, ..Control::default() };
                 self.metrics.sent(Method::Watch, 1);
-                connection.send_message(
-                    stream,
-                    Control { watch_id, ..Control::default() }.message(&header),
-                );
+                connection.send_message(stream, control.message(&self.header(revision)));
             }
             return self.fail(connections, key.connection, stream, LOGIN_NEEDED);
         }

@@ -242,7 +242,10 @@ fn progress_at_the_end_of_a_stream_stays_before_every_event_that_was_denied() {
     assert_eq!(world.user.status(stream).0, Some("14"));
     let all = world.user.answers[&stream].messages::<pb::WatchResponse>();
     let sent = all.iter().filter(|it| !it.created);
-    assert_eq!(Vec::from_iter(sent.map(|it| (it.watch_id, it.header.unwrap().revision))), [(0, 4)]);
+    assert_eq!(
+        Vec::from_iter(sent.map(|it| (it.watch_id, it.header.unwrap().revision))),
+        [(0, 6), (1, 5), (2, 4)]
+    );
 }
 
 #[test]
