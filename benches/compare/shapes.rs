@@ -382,11 +382,12 @@ fn production() -> Vec<Shape> {
         ),
         Shape {
             is_quiet: true,
-            // The first seconds are not typical: the servers prepare their logs, and store the keys.
+            // The first seconds are not typical: the servers prepare their logs, and store the keys. With fewer keys, ringd would
+            // postpone that checkpoint into the measured run.
             ..with(
                 "production-quiet",
                 "5 puts of 500 B a second; three members with TLS and cloud disks",
-                "put --prefill 10000 --value-size 500 -c 3 -s 1 --rate 5 -d 20s",
+                "put --prefill 20000 --value-size 500 -c 3 -s 1 --rate 5 -d 20s",
                 "put --value-size 500 -c 3 -s 1 --rate 5 -d 170s --seed 2",
                 vec![AtMostTimes(Millicores, 0.25), AtMostTimes(WrittenPerDay, 0.333)],
             )
