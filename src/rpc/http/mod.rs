@@ -28,6 +28,9 @@ use crate::version;
 use health::{LIVEZ, READYZ, needs_linearizable_read};
 use host_check::HostCheck;
 
+/// No header with a longer name is used. HTTP/2 can repeat a name of 4 KB with one byte, so such names are not copied.
+const HEADER_NAME_BYTES_MAX: usize = 128;
+
 /// An HTTP request without its body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
@@ -49,7 +52,8 @@ impl Request {
 
     pub fn of_http2(head: &RequestHeaders) -> Request {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let fields = head.fields().map(|(name, value)| (text(name), value.clone())).collect();
+        let fields = head.fields().filter(|(name, _)| name.len() <= HEADER_NAME_BYTES_MAX);
+        let fields = fields.map(|(name, value)| (text(name), value.clone())).collect();
         Request::new(&text(&head.method), &text(&head.path), &text(&head.authority), fields)
     }
 
