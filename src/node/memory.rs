@@ -17,6 +17,8 @@ const LASTING_PERCENT: u64 = 10;
 /// Beyond that, it grows only up to these uses of the budget.
 const GREEDY_TO_PERCENT: u64 = 50;
 const MODEST_TO_PERCENT: u64 = 80;
+/// From this use on, the estimates of the kinds are not believed. Some input may take far more memory than they assume.
+const FULL_PERCENT: u64 = 90;
 /// Requests and responses can fill the heap between two measurements, so they have this limit of their own.
 const HELD_PERCENT: u64 = 40;
 
@@ -61,6 +63,12 @@ impl MemoryBudget {
     pub fn held_bytes_max(self) -> usize {
         let percent = if self.is_nearly_full() { LASTING_PERCENT } else { HELD_PERCENT };
         (self.limit_bytes / 100 * percent).try_into().unwrap_or(usize::MAX)
+    }
+
+    /// Whether the heap is about to exceed the budget. A tiny budget is exceeded without any client, so it does not count.
+    #[inline]
+    pub fn is_full(self) -> bool {
+        self.used_bytes >= self.limit_bytes.max(MEMORY_BYTES_MIN) / 100 * FULL_PERCENT
     }
 
     fn is_nearly_full(self) -> bool {

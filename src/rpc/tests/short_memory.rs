@@ -231,6 +231,29 @@ fn connections_of_a_greedy_host_are_refused_first() {
 }
 
 #[test]
+fn greedy_clients_open_nothing_more_while_memory_that_nothing_counts_fills_the_heap() {
+    for (percent, admitted) in [(89, [100, 400]), (91, [64, 186])] {
+        let mut flood = Flood::new(1);
+        let budget =
+            MemoryBudget { limit_bytes: 256 << 20, used_bytes: (256 << 20) / 100 * percent };
+        flood.fixture.server.set_memory_budget(budget);
+        let server = flood.fixture.endpoint();
+        let mut connect = |address: &str| {
+            let id = server.connect(ListenerKind::Client, 0).unwrap();
+            server.addressed(id, address);
+            server.should_close(id).then(|| server.disconnect(id)).is_none()
+        };
+        let connections = (0..100).filter(|_| connect("a:1")).count();
+        assert!(connect("b:1"));
+        let stream = flood.stream(0, WATCH);
+        flood.repeat(stream, &create("k".into()), 400);
+        flood.expect_turns_until(|it| it.responses(stream).len() == 400);
+        assert_eq!(connections, admitted[0]);
+        assert!(flood.watchers().abs_diff(admitted[1]) < 5, "{}", flood.watchers());
+    }
+}
+
+#[test]
 fn connections_with_the_most_unread_responses_are_closed_before_memory_runs_out() {
     for has_worker in [false, true] {
         let mut flood = Flood::with_worker(31, has_worker);

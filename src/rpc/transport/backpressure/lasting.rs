@@ -52,7 +52,7 @@ impl Core {
     #[inline]
     pub(crate) fn admits_lasting(&mut self, connection: &mut Connection, bytes: usize) -> bool {
         let is_modest = connection.count_lasting() + bytes <= MODEST_BYTES;
-        self.admits("streams and watchers", connection.lasting.total() + bytes, is_modest)
+        self.admits_open("streams and watchers", connection.lasting.total() + bytes, is_modest)
     }
 
     /// Like [`Core::admits_lasting`], for a new call. A connection may always have a few.
@@ -112,12 +112,13 @@ impl Core {
     pub(crate) fn admits_host(&mut self, connections: &mut Connections, id: ConnId) -> bool {
         let bytes = connections.len() * CONNECTION_BYTES;
         let Some(connection) = connections.get(id) else { return true };
-        if connection.kind == ListenerKind::Metrics || self.budget().admits(bytes, false) {
+        let has_room = self.budget().admits(bytes, false) && !self.budget().is_full();
+        if connection.kind == ListenerKind::Metrics || has_room {
             return true;
         }
         let client = connection.client.clone();
         let mut of_host = connections.iter().filter(|it| it.client.host() == client.host());
-        self.admits("connections", bytes, of_host.nth(MODEST_CONNECTIONS_PER_HOST).is_none())
+        self.admits_open("connections", bytes, of_host.nth(MODEST_CONNECTIONS_PER_HOST).is_none())
     }
 
     #[inline]
@@ -125,10 +126,28 @@ impl Core {
         self.node.memory_budget()
     }
 
+    /// Like [`Core::admits`], for connections and what is open on them. Their buffers may take more than any count shows, so
+    /// a greedy client gets none while the heap is full.
+    #[inline]
+    fn admits_open(&mut self, kind: &str, total_bytes: usize, is_modest: bool) -> bool {
+        if !is_modest && self.budget().is_full() {
+            self.warn_of_memory(kind, total_bytes);
+            return false;
+        }
+        self.admits(kind, total_bytes, is_modest)
+    }
+
     #[inline]
     fn admits(&mut self, kind: &str, total_bytes: usize, is_modest: bool) -> bool {
         let is_admitted = self.budget().admits(total_bytes, is_modest);
-        if !is_admitted && self.now_ms >= self.next_memory_warning_ms {
+        if !is_admitted {
+            self.warn_of_memory(kind, total_bytes);
+        }
+        is_admitted
+    }
+
+    fn warn_of_memory(&mut self, kind: &str, total_bytes: usize) {
+        if self.now_ms >= self.next_memory_warning_ms {
             self.next_memory_warning_ms = self.now_ms + WARNING_INTERVAL_MS;
             tracing::warn!(
                 kind,
@@ -137,6 +156,5 @@ impl Core {
                 "memory is short, so clients with many of this kind get no more; raise the memory limit"
             );
         }
-        is_admitted
     }
 }
