@@ -383,6 +383,7 @@ impl Node {
         self.auto_compact(now_ms);
         self.retry_proposals();
         self.confirm_lease_requests();
+        self.continue_rejoining();
         // Collect the proposals and reads from the steps above, so that they need not wait for the next turn.
         self.advance_raft();
         let applied_term = self.applier.applied_term();
@@ -402,7 +403,6 @@ impl Node {
             self.advance_raft();
         }
         self.receive_snapshot();
-        self.continue_rejoining();
         // A read view needs a store without uncommitted changes, which holds once the batch is applied.
         self.send_snapshots()?;
         self.read_back();

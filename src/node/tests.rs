@@ -32,6 +32,7 @@ mod second_opinions;
 mod self_managed;
 mod slices;
 mod slow_disks;
+mod slow_link;
 mod strangers;
 mod users;
 

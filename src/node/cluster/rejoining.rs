@@ -1,27 +1,24 @@
 //! Keeps a restarted member from serving while it fetches what it has missed.
 //!
-//! A heartbeat names a commit index only as far as the follower's log reaches, so the member would seem up to date at once. Clients
-//! would then be sent to it, and their reads, writes and logins would wait there. An append has the leader's real commit index. One
-//! arrives after every start, because the member proposes its attributes.
+//! A heartbeat names a commit index only as far as the follower's log reaches, and an append may have waited behind the whole backlog. So
+//! the member would seem up to date too early. Clients would then be sent to it, and their reads, writes and logins would wait there.
 //!
-//! The cluster goes on writing meanwhile. So the member catches up in rounds, each to the commit index at its beginning, until one is short.
+//! The member therefore repeats a linearizable read of its own, and serves once one is quick.
 
 use crate::node::Node;
-use crate::raft::{Body, LogIndex};
+use crate::raft::Body;
 
 /// A member that receives and applies nothing for this many election timeouts serves what it has. Its disk may be full. The time
 /// must cover a change of the leader, and a large append on a slow link.
 const STALLED_ELECTIONS: u64 = 10;
 
-/// A round is short if it takes at most this many election timeouts. The member is then about that far behind.
-const ROUND_ELECTIONS: u64 = 3;
+/// A read is quick if it takes at most this many election timeouts. The member is then at most that far behind.
+const READ_ELECTIONS: u64 = 3;
 
 #[derive(Default)]
 pub(in crate::node) struct Rejoining {
-    /// The index at which the current round ends, and the time of its beginning. `None` before the first append.
-    round: Option<(LogIndex, u64)>,
-    /// The highest commit index of any append.
-    commit: LogIndex,
+    /// The ID of the current read, and the time of its request.
+    read: Option<(u64, u64)>,
     is_done: bool,
     /// When entries or a part of a snapshot last arrived.
     received_ms: u64,
@@ -30,12 +27,8 @@ pub(in crate::node) struct Rejoining {
 impl Rejoining {
     #[inline]
     pub fn note(&mut self, message: &Body, now_ms: u64) {
-        if let Body::Append { commit, entries, .. } = message {
-            self.commit = self.commit.max(*commit);
-            self.round.get_or_insert((*commit, now_ms));
-            if !entries.is_empty() {
-                self.received_ms = now_ms;
-            }
+        if matches!(message, Body::Append { entries, .. } if !entries.is_empty()) {
+            self.received_ms = now_ms;
         }
     }
 }
@@ -50,18 +43,25 @@ impl Node {
         !is_done && !self.raft.is_leader() && !is_stalled
     }
 
-    /// Ends the current round if its entries are applied, and begins another one unless it was short.
+    /// Requests the next read, unless one is in progress or has been quick.
     pub(in crate::node) fn continue_rejoining(&mut self) {
-        let (applied, rejoining) =
-            (LogIndex(self.applier.applied_index()), &mut self.cluster.rejoining);
-        if let Some((target, began_ms)) = rejoining.round
-            && !rejoining.is_done
-            && applied >= target
-        {
-            let is_short = self.now_ms <= began_ms + ROUND_ELECTIONS * self.options.election_ms;
-            rejoining.is_done = is_short || applied >= rejoining.commit;
-            rejoining.round = Some((rejoining.commit, self.now_ms));
+        // A leader has all committed entries.
+        self.cluster.rejoining.is_done |= self.raft.is_leader();
+        let Rejoining { is_done, read, .. } = self.cluster.rejoining;
+        if !is_done && read.is_none() && self.raft.leader().is_some() && self.has_store() {
+            self.cluster.rejoining.read = Some((self.read(), self.now_ms));
         }
+    }
+
+    /// Handles the result of a read. Returns false unless [`Node::continue_rejoining`] has requested it.
+    pub(in crate::node) fn rejoining_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
+        let rejoining = &mut self.cluster.rejoining;
+        let Some((_, asked_ms)) = rejoining.read.take_if(|(own, _)| *own == read) else {
+            return false;
+        };
+        let is_quick = self.now_ms <= asked_ms + READ_ELECTIONS * self.options.election_ms;
+        rejoining.is_done |= is_confirmed && is_quick;
+        true
     }
 
     /// Notes that a part of a snapshot has arrived, from ringd or from etcd.

@@ -48,5 +48,6 @@ impl Node {
         self.lease_read_done(read, is_confirmed)
             || self.backup_read_done(read, is_confirmed)
             || self.stranger_read_done(read, is_confirmed)
+            || self.rejoining_read_done(read, is_confirmed)
     }
 }

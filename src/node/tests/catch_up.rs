@@ -2,6 +2,7 @@
 
 use super::cluster::{Net, member};
 use super::disasters::checkpoint;
+use super::slow_link::SlowLink;
 use super::*;
 use crate::membership::{Change, Member};
 use crate::node::message::SnapshotMessage;
@@ -72,26 +73,24 @@ fn restarted_member_is_rejoining_until_it_has_what_it_has_missed_or_gets_no_furt
 
 #[test]
 fn member_is_rejoining_until_it_catches_up_quickly_with_what_was_written_meanwhile() {
-    for (is_slow, is_far_ahead) in [(false, true), (true, false), (true, true)] {
+    // The leader sends the smaller backlog at once, so all its appends name an old commit index.
+    for missed in [120, 300] {
         let mut net = loaded();
-        let (leader, follower) = (NodeId(net.leader()), net.follower());
+        let (leader, follower) = (net.leader(), net.follower());
         net.stop(follower);
+        (0..missed).for_each(|_| net.put_now(leader, "missed", &"x".repeat(100_000)));
+        net.slow_link = Some(SlowLink::to(follower, 20_000));
         net.start(follower);
-        net.isolate(follower);
-        let (term, last) =
-            (net.node(leader.0).raft().term(), net.node(follower).raft().last_index());
-        let entry = Entry { index: last.next(), term, kind: EntryKind::Normal, data: "".into() };
-        let later = LogIndex(last.0 + if is_far_ahead { 1_000 } else { 1 });
-        for (entries, commit) in [(vec![], last.next()), (vec![entry], later)] {
-            let pause_ms = if entries.is_empty() && is_slow { 4_000 } else { 100 };
-            let body = Body::Append { prev: LogPosition { index: last, term }, commit, entries };
-            let node = net.node(follower);
-            let append = Message { from: leader, to: NodeId(follower), term, body };
-            node.receive(leader, PeerMessage::Raft(append), node.now_ms);
-            net.run(pause_ms);
+        let began_ms = net.node(follower).now_ms;
+        while net.node(follower).is_rejoining() {
+            assert!(net.node(follower).now_ms < began_ms + 120_000, "it never serves");
+            net.put(leader, "meanwhile", &"y".repeat(12_000));
+            net.step();
+            net.fixture(leader).output.outcomes.clear();
         }
-        assert_eq!(net.node(follower).applier.applied_index(), last.0 + 1);
-        assert_eq!(net.node(follower).is_rejoining(), is_slow && is_far_ahead);
+        // Each step of 10 ms has added one entry.
+        let [ahead, behind] = [leader, follower].map(|id| net.node(id).applier.applied_index());
+        assert!(ahead - behind <= 300, "it serves {} entries behind", ahead - behind);
     }
 }
 

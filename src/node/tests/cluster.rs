@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::leases::grant;
+use super::slow_link::SlowLink;
 use super::*;
 use crate::apply::envelope::Kind;
 use crate::membership::{Change, Member};
@@ -23,6 +24,8 @@ pub(super) struct Net {
     pub slow: BTreeMap<u64, u64>,
     /// When the write in flight on each slow disk will complete.
     slow_until_ms: BTreeMap<u64, u64>,
+    /// The member behind a slow link, if any.
+    pub slow_link: Option<SlowLink>,
     /// The offsets of all snapshot chunks that were sent.
     chunk_offsets: Vec<u64>,
     /// The number of appends that were sent.
@@ -56,6 +59,7 @@ impl Net {
             stalled_stores: BTreeSet::new(),
             slow: BTreeMap::new(),
             slow_until_ms: BTreeMap::new(),
+            slow_link: None,
             chunk_offsets: Vec::new(),
             appends: 0,
             now_ms: 0,
@@ -156,6 +160,9 @@ impl Net {
             }
         }
         self.pass_statuses();
+        if let Some(link) = &mut self.slow_link {
+            link.transmit(&mut self.in_transit);
+        }
         for (from, to, message) in std::mem::take(&mut self.in_transit) {
             if let PeerMessage::Snapshot(message::SnapshotMessage::Piece { offset, .. }) = &message
             {
