@@ -44,6 +44,8 @@ pub fn unescaped(path: &str) -> Option<String> {
     let mut octets = Vec::with_capacity(path.len());
     let mut rest = path.as_bytes();
     let mut has_slash_in_first = false;
+    // The length of what follows the first segment. The leading slash does not end that.
+    let later_bytes = path.bytes().skip(1).skip_while(|octet| *octet != b'/').count();
     while let Some((&octet, after)) = rest.split_first() {
         rest = after;
         if octet != b'%' {
@@ -53,8 +55,7 @@ pub fn unescaped(path: &str) -> Option<String> {
         let (digits, after) = rest.split_first_chunk::<2>()?;
         let digit = |digit: u8| char::from(digit).to_digit(16);
         let octet = (digit(digits[0])? * 16 + digit(digits[1])?) as u8;
-        // Skip the leading slash. With no other slash so far, this is still the first segment.
-        has_slash_in_first |= octet == b'/' && !octets.iter().skip(1).any(|octet| *octet == b'/');
+        has_slash_in_first |= octet == b'/' && after.len() >= later_bytes;
         octets.push(octet);
         rest = after;
     }
@@ -97,6 +98,8 @@ mod tests {
             ("/%68ealth", Some("/health")),
             ("/v3/kv%2Frange", Some("/v3/kv/range")),
             ("/v3%2fkv/range", Some("/v3%2fkv/range")),
+            ("/v3%2f/kv", Some("/v3%2f/kv")),
+            ("/v3/%2f", Some("/v3//")),
             ("/%C3%a9", Some("/é")),
             ("/%ff", Some("/\u{fffd}")),
             ("/%", None),
@@ -107,5 +110,8 @@ mod tests {
         for (path, expected) in cases {
             assert_eq!(unescaped(path).as_deref(), expected, "{path}");
         }
+        // This would take hours if each slash began a search.
+        let long = format!("/{}{}", "a".repeat(5_000_000), "%2f".repeat(1_000_000));
+        assert!(unescaped(&long) == Some(long));
     }
 }
