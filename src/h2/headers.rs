@@ -68,7 +68,8 @@ impl RequestHeaders {
     pub fn bytes(&self) -> usize {
         let of_field =
             |(name, value): &(Bytes, Bytes)| name.len() + value.len() + size_of::<(Bytes, Bytes)>();
-        self.path.len() + self.fields().map(of_field).sum::<usize>()
+        let pseudo = [&self.method, &self.path, &self.scheme, &self.authority].map(Bytes::len);
+        pseudo.iter().sum::<usize>() + self.fields().map(of_field).sum::<usize>()
     }
 }
 

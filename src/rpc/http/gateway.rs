@@ -49,6 +49,8 @@ pub struct GatewayCall {
     cost: JsonCost,
     /// Bytes of request headers that the call keeps in memory.
     header_bytes: usize,
+    /// The call's part of [`Connection::key_bytes`]: its headers when it began.
+    pub key_bytes: usize,
     /// The `Content-Length` of the request.
     body_bytes: Option<usize>,
     deadline_ms: u64,
@@ -65,7 +67,8 @@ const NOT_FOUND: RpcError = RpcError::new(Code::NotFound, "Not Found");
 const MALFORMED: RpcError = RpcError::new(Code::Internal, "failed to marshal a message");
 /// The error for a gateway call that exceeds a limit on buffered requests. etcd has no such limits. The
 /// gRPC code maps to HTTP status 429.
-const FULL: RpcError = RpcError::new(Code::ResourceExhausted, "etcdserver: too many requests");
+pub(super) const FULL: RpcError =
+    RpcError::new(Code::ResourceExhausted, "etcdserver: too many requests");
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
 fn metadata_name(name: &str) -> &'static str {
@@ -145,10 +148,12 @@ impl Server {
             parts: Parts::new(method),
             cost: self.core.json_cost.clone(),
             header_bytes,
+            key_bytes: header_bytes,
             body_bytes,
             deadline_ms: now_ms.saturating_add(timeout_ms.unwrap_or(u64::MAX)),
             counted: 0,
         };
+        connection.key_bytes += call.key_bytes;
         connection.gateway.insert(stream, Box::new(call));
         if !connection.count_gateway(stream)
             && let Some(call) = connection.gateway.get_mut(&stream)
@@ -342,8 +347,8 @@ impl GatewayCall {
     /// Refuses the request: frees its buffers, and stores the error to send once the HTTP request has ended.
     fn refuse(&mut self, error: RpcError) {
         self.requests = Requests::new(self.method);
-        let Request { fields, query, path, host, .. } = &mut self.request;
-        (*fields, *query, *path, *host) = Default::default();
+        let method = if self.request.method == "HEAD" { "HEAD" } else { "" };
+        self.request = Request::new(method, "", "", Vec::new());
         self.header_bytes = 0;
         self.message = None;
         self.refused = Some(error);

@@ -67,11 +67,11 @@ impl Request {
         named.map(|(_, value)| value).filter(|value| !value.is_empty())
     }
 
-    /// Bytes of memory that the path, host, query and headers take.
+    /// Bytes of memory that the method, path, host, query and headers take.
     pub fn header_bytes(&self) -> usize {
         let of_field = |field: &(String, Bytes)| size_of_val(field) + field.0.len() + field.1.len();
         let fields: usize = self.fields.iter().map(of_field).sum();
-        self.path.len() + self.host.len() + self.query.len() + fields
+        self.method.len() + self.path.len() + self.host.len() + self.query.len() + fields
     }
 
     fn has(&self, name: &str) -> bool {
@@ -130,6 +130,12 @@ impl Response {
 
     pub(in crate::rpc) fn headers_too_large() -> Response {
         Response::text(431, "Request Header Fields Too Large\n")
+    }
+
+    /// The refusal of a request while memory is short. Its body is that of a JSON call.
+    pub(in crate::rpc) fn too_many_requests() -> Response {
+        let body = crate::gateway::failure(gateway::FULL.code as u8, &gateway::FULL.message);
+        Response { status: 429, ..Response::of("application/json", body) }
     }
 
     fn not_found() -> Response {

@@ -76,7 +76,7 @@ fn headers_and_queries_of_many_parts_are_refused_or_count_with_their_memory() {
     }
     let fields = vec![(String::new(), Default::default()); 200];
     let request = Request::new("GET", &format!("/?{}", "=&".repeat(1_000)), "", fields);
-    assert_eq!(request.header_bytes(), 1 + 2_000 + 200 * size_of::<(String, Bytes)>());
+    assert_eq!(request.header_bytes(), "GET/".len() + 2_000 + 200 * size_of::<(String, Bytes)>());
 }
 
 #[test]

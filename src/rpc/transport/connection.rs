@@ -196,6 +196,7 @@ impl Call {
             Call::Watch(call) => call.bytes,
             Call::LockOrElection(call) => call.bytes,
             Call::RangeStream(call) => call.bytes,
+            Call::Plain(_) => self.header_bytes(),
             _ => 0,
         }
     }
@@ -298,7 +299,7 @@ pub struct Connection {
     pub(super) headers: Share,
     /// The memory of the open streams and the watchers, as last counted.
     pub(super) lasting: Share,
-    /// The memory of the watchers, and of the names and values in lock and election calls.
+    /// The memory of the watchers, of the names and values in lock and election calls, and of the headers of HTTP requests.
     pub(crate) key_bytes: usize,
     pub(crate) forced_logins: ForcedLogins,
     /// The second of the last lease grant, and the number of grants in it.
@@ -423,6 +424,12 @@ impl Connection {
         self.waiting.bytes() / limits::CALL_BYTES
     }
 
+    /// At least half of the open streams. A JSON request is not among the calls before its body has arrived.
+    #[inline]
+    pub(crate) fn open_streams(&self) -> usize {
+        self.calls.len().max(self.gateway.len())
+    }
+
     pub(crate) fn has_few_calls(&self) -> bool {
         self.unary_calls() <= limits::FEW_CALLS
     }
@@ -477,6 +484,7 @@ impl Connection {
     pub fn forget_gateway(&mut self, stream: StreamId) -> Option<Box<GatewayCall>> {
         let call = self.gateway.remove(&stream)?;
         self.buffered_bytes -= call.counted();
+        self.key_bytes -= call.key_bytes;
         self.large.remove(stream);
         Some(call)
     }

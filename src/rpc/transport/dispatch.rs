@@ -150,21 +150,18 @@ impl Server {
 
     /// Handles the headers of a request that is not a gRPC call.
     fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHeaders>, now_ms: u64) {
+        let Some(connection) = self.connections.touch(id) else { return };
         // A header can take one byte on the wire, and far more time and memory here.
         if head.fields().nth(limits::HTTP1_HEADERS_MAX).is_some() {
-            if let Some(connection) = self.connections.touch(id) {
-                connection.respond(stream, Response::headers_too_large());
-            }
-            return;
+            return connection.respond(stream, Response::headers_too_large());
+        }
+        if !self.core.admits_call(connection) {
+            return connection.respond(stream, Response::too_many_requests());
         }
         let mut request = Request::of_http2(&head);
         let Some(path) = mux::unescaped(&request.path) else {
-            if let Some(connection) = self.connections.touch(id) {
-                connection.reset(stream, ErrorCode::PROTOCOL_ERROR);
-            }
-            return;
+            return connection.reset(stream, ErrorCode::PROTOCOL_ERROR);
         };
-        let Some(connection) = self.connections.get(id) else { return };
         let is_http = connection.is_http(&head, &CallFields::of(&head));
         let moved = mux::moved(&String::from_utf8_lossy(&head.path));
         // A CONNECT request is never redirected. Go's `ServeMux` does not clean its path either.

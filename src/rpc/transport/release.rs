@@ -10,10 +10,12 @@ use std::collections::hash_map::IntoIter;
 use super::backpressure::share::Share;
 use super::connection::{Call, ConnId, Connection, StreamKey};
 use crate::h2::StreamId;
+use crate::rpc::http::gateway::GatewayCall;
 use crate::rpc::{Core, limits};
 
 /// The cost (`store::cost`) of freeing a call or the state of its stream.
 const CALL_COST: u64 = 200;
+const JSON_CALL_COST: u64 = 1_000;
 const WATCH_STREAM_COST: u64 = 2_000;
 /// Such a call may also propose to delete its key.
 const LOCK_CALL_COST: u64 = 20_000;
@@ -30,6 +32,7 @@ pub struct Release {
 struct Closed {
     id: ConnId,
     calls: IntoIter<StreamId, Call>,
+    json_calls: IntoIter<StreamId, Box<GatewayCall>>,
     /// The tables of its streams, which take long to free, and their length.
     tables: (Box<dyn Any>, usize),
     /// The calls count as memory until all are released.
@@ -54,7 +57,7 @@ impl Core {
 
     /// Ends the calls of a connection that was removed, or leaves them to the next turns.
     pub(super) fn release_connection(&mut self, mut connection: Connection) {
-        let (id, count) = (connection.id, connection.calls.len());
+        let (id, count) = (connection.id, connection.open_streams());
         // Their proposals must not be sent again.
         self.has_lost_callers |= count > 0;
         let is_small = count <= limits::FEW_CALLS;
@@ -84,17 +87,13 @@ impl Core {
             gateway,
             ..
         } = connection;
-        let tables = (
-            is_output_small.then_some((protocol, gateway)),
-            credentials,
-            deadlines,
-            needs_leader,
-            audited,
-        );
+        let tables =
+            (is_output_small.then_some(protocol), credentials, deadlines, needs_leader, audited);
         let tables = (Box::new(tables) as Box<dyn Any>, count);
         self.release.closed.push_front(Closed {
             id,
             calls: calls.into_iter(),
+            json_calls: if is_output_small { gateway.into_iter() } else { IntoIter::default() },
             tables,
             _memory: lasting,
         });
@@ -117,7 +116,10 @@ impl Core {
             {
                 self.release_call(StreamKey::new(closed.id, stream), call);
             }
-            match closed.calls.len() {
+            while self.release.spent < end && closed.json_calls.next().is_some() {
+                self.release.charge(JSON_CALL_COST);
+            }
+            match closed.calls.len() + closed.json_calls.len() {
                 0 => self.release.charge(closed.tables.1 as u64 * CALL_COST),
                 _ => self.release.closed.push_back(closed),
             }

@@ -27,7 +27,7 @@ impl Connection {
     /// Unary calls end by themselves, unless the client does not read its responses.
     #[inline]
     fn lasting_calls(&self) -> usize {
-        self.calls.len() - self.unary_calls().min(UNCOUNTED_UNARY_CALLS)
+        self.open_streams() - self.unary_calls().min(UNCOUNTED_UNARY_CALLS)
     }
 
     /// Calls that wait for output do not stop the reading of their socket, so they need a limit with any budget.
