@@ -6,10 +6,9 @@ use std::collections::VecDeque;
 use super::error::{self, RpcError};
 use super::services::auth::Login;
 use super::services::maintenance::Downgrade;
-use super::transport::connection::{Caller, ConnId, Connections};
+use super::transport::connection::{Caller, Connections, StreamKey};
 use super::unary::UnaryResult;
-use super::{Core, http, limits};
-use crate::h2::StreamId;
+use super::{Core, limits};
 use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, TxnRequest};
 
@@ -33,7 +32,7 @@ pub enum Read {
     LockSearch(Caller),
     Downgrade(Caller, Downgrade),
     /// An HTTP health check that needs a linearizable read. The `u64` is its deadline in milliseconds.
-    Http(ConnId, StreamId, http::Request, u64),
+    Http(StreamKey, u64),
 }
 
 impl Read {
@@ -58,7 +57,9 @@ impl Read {
     /// Whether the call that requested this read is still open.
     pub fn is_awaited(&self, connections: &mut Connections) -> bool {
         match self {
-            Read::Http(id, ..) => connections.get(*id).is_some(),
+            Read::Http(key, _) => {
+                connections.stream(*key).is_some_and(|(it, stream)| it.calls.contains_key(&stream))
+            }
             read => read.caller().is_some_and(|Caller { connection, stream, .. }| {
                 let connection = connections.get(connection);
                 connection.is_some_and(|connection| connection.calls.contains_key(&stream))
@@ -83,7 +84,7 @@ impl Read {
 
     fn deadline_ms(&self) -> u64 {
         match self {
-            Read::Http(.., deadline_ms) => *deadline_ms,
+            Read::Http(_, deadline_ms) => *deadline_ms,
             read => read.caller().map_or(u64::MAX, |caller| caller.deadline_ms),
         }
     }
@@ -266,9 +267,7 @@ impl Core {
             Read::RangeStream(caller) => {
                 return self.start_range_stream(connections, caller);
             }
-            Read::Http(id, stream, request, _) => {
-                return self.respond_http(connections, id, stream, request, Ok(()));
-            }
+            Read::Http(key, _) => return self.schedule_check(connections, key),
         };
         self.reply(connections, caller, result);
     }

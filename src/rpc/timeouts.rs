@@ -74,9 +74,7 @@ impl Core {
         for read in self.reads.expire(connections, now_ms) {
             self.metrics.count(Count::ReadIndexFailed, 1);
             match read {
-                Read::Http(id, stream, request, _) => {
-                    self.respond_http(connections, id, stream, request, Err(error::TIMEOUT));
-                }
+                Read::Http(key, _) => self.finish_check(connections, key, Err(error::TIMEOUT)),
                 read => late.extend(read.caller().map(|caller| {
                     let why = self.node.why_late(caller.since_ms);
                     (caller, read_timeout_error(caller.method, why == TimeoutCause::NoLeader))

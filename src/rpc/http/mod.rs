@@ -192,19 +192,48 @@ impl Core {
             return self.respond_http(connections, id, stream, request, Ok(()));
         }
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
+        let Some(connection) = connections.get(id) else { return };
+        connection.put(stream, Call::Plain(Plain::Check(Box::new(request))));
+        let key = StreamKey::new(id, stream);
         let asked = match self.node.raft().leader() {
             // A member that is still catching up cannot complete a linearizable read.
             _ if self.catch_up_status().is_some() => Err(error::NO_LEADER),
-            Some(_) => self.reads.push(Read::Http(id, stream, request.clone(), deadline_ms)),
+            Some(_) => self.reads.push(Read::Http(key, deadline_ms)),
             // As in etcd, a member without a leader fails at once instead of waiting for the timeout.
             None => Err(error::NO_LEADER),
         };
         if asked.is_err() {
-            self.respond_http(connections, id, stream, request, asked);
+            self.finish_check(connections, key, asked);
         }
     }
 
-    /// Responds to a [`Plain::Page`], unless its client has too much output to read.
+    /// Responds to a [`Plain::Check`] that has its read index. Only a flood of them waits for the scheduler.
+    pub(crate) fn schedule_check(&mut self, connections: &mut Connections, key: StreamKey) {
+        let Some((connection, stream)) = connections.stream(key) else { return };
+        if connection.open_streams() <= limits::FEW_CALLS
+            && self.scheduler.passed_checks < limits::FEW_CALLS
+        {
+            self.scheduler.passed_checks += 1;
+            self.finish_check(connections, key, Ok(()));
+        } else if connection.calls.contains_key(&stream) {
+            self.scheduler.add_stream(connection, stream);
+        }
+    }
+
+    /// Responds to a [`Plain::Check`] with the result of its read.
+    pub(crate) fn finish_check(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+        read_result: Result<(), RpcError>,
+    ) {
+        let call = connections.stream(key).and_then(|(it, stream)| it.forget(stream));
+        if let Some(Call::Plain(Plain::Check(request))) = call {
+            self.respond_http(connections, key.connection, key.stream, *request, read_result);
+        }
+    }
+
+    /// Responds to a [`Plain::Page`] or a queued [`Plain::Check`], unless its client has too much output to read.
     pub(crate) fn serve_page(
         &mut self,
         connections: &mut Connections,
@@ -217,10 +246,13 @@ impl Core {
             return SliceStatus::Waits;
         }
         connection.release(stream);
-        if let Some(Call::Plain(Plain::Page(request))) = connection.forget(stream) {
-            self.scheduler.charge(limits::PAGE_COST);
-            self.respond_http(connections, key.connection, stream, *request, Ok(()));
-        }
+        let (request, cost) = match connection.forget(stream) {
+            Some(Call::Plain(Plain::Page(request))) => (request, limits::PAGE_COST),
+            Some(Call::Plain(Plain::Check(request))) => (request, limits::CALL_COST),
+            _ => return SliceStatus::Finished,
+        };
+        self.scheduler.charge(cost);
+        self.respond_http(connections, key.connection, stream, *request, Ok(()));
         SliceStatus::Finished
     }
 

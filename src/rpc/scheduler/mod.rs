@@ -97,6 +97,8 @@ pub(crate) struct Scheduler {
     pub received: u64,
     /// The cost of checking JWTs since the last turn.
     pub token_cost: u64,
+    /// The health checks that have passed the queues since the last turn.
+    pub passed_checks: usize,
     pub window: WriteWindow,
     pub orphans: orphans::Orphans,
 }
@@ -233,7 +235,11 @@ impl Core {
             }
             return self.enqueue(connections, class, caller, Work::Read(read));
         }
-        self.measure(|core| core.serve_read(connections, read));
+        match read {
+            // Queueing a flood of these must not use up the budget of the queues.
+            Read::Http(..) => self.serve_read(connections, read),
+            read => _ = self.measure(|core| core.serve_read(connections, read)),
+        }
     }
 
     /// Whether a call of `class` need not wait.
@@ -483,6 +489,7 @@ impl Core {
         self.run_queue(connections, Class::Read);
         let Scheduler { spent, write_excess, received, token_cost, .. } = &mut self.scheduler;
         (*spent, *write_excess, *received, *token_cost) = (0, 0, 0, 0);
+        self.scheduler.passed_checks = 0;
         let busy = connections.waiting.holders() + self.scheduler.streams.flows();
         let late_cost = self.node.late_apply_ms().map(|ms| match self.node.is_in_long_entry() {
             // One long entry is no sign that this member is slower than the others, so reads skip no turn.

@@ -67,6 +67,7 @@ impl Scheduler {
             Some(Call::KeepAlive(_)) => Tier::Renewals,
             // The response may be deferred only because other clients' writes were waiting.
             Some(Call::LargeRange(call)) if call.is_of_modest_write() => Tier::Modest,
+            Some(Call::Plain(Plain::Check(_))) => Tier::Busy,
             _ => Tier::Expensive,
         };
         streams.members.insert(key, (is_range, tier));
@@ -208,7 +209,9 @@ impl Core {
             Some(Call::Open(_)) => self.serve_compressed_request(connections, key),
             Some(Call::Watch(_)) => self.serve_watch_request(connections, key),
             Some(Call::Reflection(_)) => self.serve_reflection(connections, key),
-            Some(Call::Plain(Plain::Page(_))) => Ok(self.serve_page(connections, key)),
+            Some(Call::Plain(Plain::Page(_) | Plain::Check(_))) => {
+                Ok(self.serve_page(connections, key))
+            }
             _ => Ok(SliceStatus::Finished),
         };
         result.unwrap_or_else(|error| {

@@ -16,8 +16,8 @@ use crate::proto::v3electionpb::{
 };
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::rpc::ListenerKind;
-use crate::rpc::http::Request;
 use crate::rpc::reads::Read;
+use crate::rpc::transport::connection::{Call, Plain, StreamKey};
 
 struct Clients {
     fixture: Fixture,
@@ -164,8 +164,11 @@ fn lock_and_observe_calls_fail_when_too_many_linearizable_reads_are_pending() {
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
     // Fill the read queue, under a context that the node never completes.
     let connection = clients.fixture.server.connect(ListenerKind::Http, 0).unwrap();
+    let check = StreamKey::new(connection, StreamId(1));
+    let call = Call::Plain(Plain::Check(Box::default()));
+    clients.fixture.server.connections.get(connection).unwrap().put(check.stream, call);
     let reads = &mut clients.fixture.server.core.reads;
-    while reads.push(Read::Http(connection, StreamId(1), Request::default(), u64::MAX)).is_ok() {}
+    while reads.push(Read::Http(check, u64::MAX)).is_ok() {}
     reads.ask(|| u64::MAX);
     clients.unlock(b"l/1");
     let resign = clients.call("/v3electionpb.Election/Resign", &ResignRequest { leader });

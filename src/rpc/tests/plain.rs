@@ -1,7 +1,7 @@
 //! HTTP/2 requests that are not gRPC: when they are answered, and what many of them may cost.
 
 use super::fixture::{Fixture, Peer, frame};
-use super::flood::Flood;
+use super::flood::{Flood, RANGE, get};
 use crate::h2::{ErrorCode, encode_block};
 use crate::node::MemoryBudget;
 
@@ -101,4 +101,22 @@ fn unfinished_json_requests_of_a_closed_connection_are_freed_over_several_turns(
     flood.turn();
     flood.fixture.server.disconnect(flood.peers.remove(0).id);
     assert!(flood.expect_turns_until(|it| it.fixture.server.core.release.is_empty()) > 3);
+}
+
+#[test]
+fn flood_of_health_checks_delays_neither_reads_nor_a_probe() {
+    let mut flood = Flood::new(3);
+    for turn in 0..6 {
+        for nth in 1_000 * turn..1_000 * (turn + 1) {
+            request(&mut flood, 0, nth, ["GET", "/health", "x"], true);
+        }
+        if turn == 0 {
+            flood.call(1, RANGE, &get("a"));
+        }
+        request(&mut flood, 2, turn, ["GET", "/health", "x"], true);
+        flood.turn();
+    }
+    assert!(flood.open.is_empty(), "the read still waits");
+    assert_eq!(responses(&flood, 2, "true"), 6);
+    flood.expect_turns_until(|it| responses(it, 0, "true") == 6_000);
 }

@@ -131,6 +131,8 @@ pub enum Plain {
     Moved(Box<Request>),
     /// A complete request for a page that is expensive to build. It waits for the scheduler.
     Page(Box<Request>),
+    /// A health check that waits for its read index, and then perhaps for the scheduler.
+    Check(Box<Request>),
 }
 
 impl Call {
@@ -183,9 +185,12 @@ impl Call {
     fn header_bytes(&self) -> usize {
         match self {
             Call::Plain(Plain::Http2(head)) => head.bytes(),
-            Call::Plain(Plain::Http1(request) | Plain::Moved(request) | Plain::Page(request)) => {
-                request.header_bytes()
-            }
+            Call::Plain(
+                Plain::Http1(request)
+                | Plain::Moved(request)
+                | Plain::Page(request)
+                | Plain::Check(request),
+            ) => request.header_bytes(),
             _ => 0,
         }
     }

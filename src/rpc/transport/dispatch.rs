@@ -363,7 +363,7 @@ impl Server {
         let Some(connection) = self.connections.touch(id) else { return };
         connection.forget(stream);
         let head = match request {
-            Plain::Http1(request) | Plain::Page(request) => {
+            Plain::Http1(request) | Plain::Page(request) | Plain::Check(request) => {
                 return self.core.serve_http(&mut self.connections, id, stream, *request);
             }
             Plain::Moved(request) => {
