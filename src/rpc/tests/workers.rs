@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::fixture::{Fixture, Peer, frame};
-use crate::h2::IoVectors;
+use crate::h2::{IoVectors, encode_block};
 use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -64,6 +64,29 @@ fn end_of_a_long_header_block_counts_as_all_its_bytes() {
         fixture.endpoint().receive(peer.id, frame(9, 4, 1, &[]).into(), now_ms);
         // The main thread measures the time of a read instead.
         assert!(!has_worker || !fixture.endpoint().wants_read(other.id));
+    }
+}
+
+#[test]
+fn indexed_headers_fill_the_batch_of_an_io_worker_by_their_decoded_size() {
+    let long = [b'a'; 3_800];
+    for (path, value, batch) in [(RANGE, &long[..], 200..300), ("/health", &[], 400..800)] {
+        let mut fixture = Fixture::ready();
+        fixture.worker = Some(fixture.server.add_worker());
+        let mut peer = fixture.connect();
+        let fields: [(&[u8], &[u8]); 3] =
+            [(b":method", b"POST"), (b":scheme", b"http"), (b":path", path.as_bytes())];
+        // A literal that enters the table has the first byte 0x40, and then the index 62.
+        let mut literal = vec![0x40, 1, b'x'];
+        literal.extend(if value.is_empty() { &[0][..] } else { &[0x7f, 0xd9, 0x1c] });
+        literal.extend(value);
+        let requests = (0..2_000).find(|nth| {
+            let header = if *nth == 0 { &literal[..] } else { &[0x80 | 62] };
+            let block = [&encode_block(&fields)[..], header].concat();
+            peer.send(&mut fixture, &frame(1, 5, 2 * nth + 1, &block));
+            !fixture.endpoint().wants_read(peer.id)
+        });
+        assert!(requests.is_some_and(|it| batch.contains(&it)), "{requests:?}");
     }
 }
 

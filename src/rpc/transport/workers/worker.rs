@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 
 use super::{Output, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::grpc;
-use crate::h2::{self, ErrorCode, Event, IoVectors, Sink, StreamId};
+use crate::h2::{self, ErrorCode, Event, IoVectors, RequestHeaders, Sink, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJobQueue;
 use crate::rpc::transport::backpressure::eviction::State;
@@ -286,6 +286,15 @@ impl WorkerConnection {
     }
 }
 
+/// The input bytes that cost the main thread about as much as these headers. On the wire, they may have taken a few bytes.
+fn weight(head: &RequestHeaders) -> usize {
+    match known_method(head) {
+        Some(_) => head.bytes() / 4,
+        // Such a request is copied, parsed and answered at once.
+        None => head.bytes() + 256,
+    }
+}
+
 /// Converts an HTTP/2 event into the event that this I/O worker passes to the main thread. A KV request that arrived in
 /// one frame, as nearly all do, is decoded and validated here. Other data is passed on unchanged, because the main
 /// thread enforces the limits on incomplete messages.
@@ -407,8 +416,10 @@ impl Endpoint for IoWorker {
         // A header block is decoded with its last byte.
         self.outbox.input_bytes += unfinished.saturating_sub(h2.unfinished_header_bytes());
         while let Some(event) = h2.poll_event() {
-            connection.new_calls +=
-                usize::from(self.is_crowded && matches!(event, Event::Headers { .. }));
+            if let Event::Headers { head, .. } = &event {
+                connection.new_calls += usize::from(self.is_crowded);
+                self.outbox.input_bytes += weight(head);
+            }
             self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
         }
         connection.report_state(id, &mut self.outbox);
