@@ -389,6 +389,7 @@ impl Node {
         let applied_term = self.applier.applied_term();
         let history = self.applier.history();
         self.requests.outcome_details.clear();
+        self.requests.revisions.clear();
         // Raft releases the entries after a membership change only when that change has been applied.
         while self.apply_committed(now_ms, output)? {
             self.advance_raft();

@@ -10,6 +10,12 @@ use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Corruption;
 
 impl Node {
+    /// The store's revision after the entry `index`, if the last turn has applied it.
+    pub(crate) fn revision_after(&self, index: u64) -> Option<i64> {
+        let revisions = &self.requests.revisions;
+        revisions.binary_search_by_key(&index, |it| it.0).ok().map(|at| revisions[at].1)
+    }
+
     /// Applies one batch of committed entries. Returns whether the batch ended with a configuration change.
     pub(in crate::node) fn apply_committed(
         &mut self,
@@ -84,6 +90,7 @@ impl Node {
                 self.renew_status();
             }
             self.integrity.checksums.add(&self.applier);
+            self.requests.revisions.push((entry.index.0, self.applier.mvcc.current_revision()));
             let earlier = std::mem::take(&mut self.requests.entry_cost);
             let estimate = self.applier.store.cost() - cost;
             let excess = lap.excess(estimate);

@@ -52,6 +52,8 @@ pub(super) struct Requests {
     earlier_writes: Option<EarlierWrites>,
     /// The apply cost and the log index of each outcome of this turn.
     pub outcome_details: Vec<(u64, u64)>,
+    /// The log index of each entry of this turn, and the store's revision after it.
+    pub revisions: Vec<(u64, i64)>,
     /// The apply cost so far of an entry that takes several turns.
     entry_cost: u64,
     batch_cost: u64,
@@ -88,6 +90,7 @@ impl Requests {
             grants: Grants::default(),
             earlier_writes: None,
             outcome_details: Vec::new(),
+            revisions: Vec::new(),
             entry_cost: 0,
             batch_cost: APPLY_COST_MAX,
             slices: APPLY_SLICES,

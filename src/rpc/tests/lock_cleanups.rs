@@ -309,6 +309,33 @@ fn takeover_from_before_the_call_keeps_no_key_although_a_follower_applies_it_lat
 }
 
 #[test]
+fn takeover_keeps_no_later_key_although_a_follower_applies_both_in_one_turn() {
+    let (mut trio, waiter) = wait_at_follower();
+    let Trio { leader, follower: at, .. } = trio;
+    cancel(&mut trio.clients[at], &mut trio.members[at], waiter);
+    trio.pass(200);
+    trio.lags = true;
+    // These entries make no revision.
+    for id in 10..16 {
+        trio.ok(leader, "Lease/LeaseGrant", "", &LeaseGrantRequest { id, ttl: 1_000 });
+    }
+    trio.ok(leader, "KV/Txn", "", &claim("l/2", false));
+    let lock = LockRequest { name: "l".into(), lease: 2 };
+    let first = trio.clients[leader].call(&mut trio.members[leader], LOCK, &lock);
+    trio.pass(50);
+    trio.lags = false;
+    trio.pass(500);
+    let second = trio.clients[at].call(&mut trio.members[at], LOCK, &lock);
+    trio.pass(200);
+    assert!(has_key(&trio.members[at], "l/2"));
+    for (member, stream) in [(leader, first), (at, second)] {
+        cancel(&mut trio.clients[member], &mut trio.members[member], stream);
+        trio.pass(500);
+    }
+    assert!(!has_key(&trio.members[at], "l/2"));
+}
+
+#[test]
 fn leader_refuses_a_deletion_that_follows_a_takeover_through_another_member() {
     // A leader searches its log only once it has seen a call or a deletion.
     for (is_searching, is_taken) in [(false, false), (false, true), (true, false), (true, true)] {

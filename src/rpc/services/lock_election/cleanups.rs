@@ -211,7 +211,9 @@ impl Core {
             Some((claimed_key(envelope::txn_of(&it.data)?)?, Some(applied.ahead(it.index.0))))
         };
         self.drop_cleanups(Vec::from_iter(new.filter_map(claim)));
-        self.takeovers().note_applied(applied);
+        if let Some(takeovers) = &mut self.locks.cleanups.takeovers {
+            takeovers.note_applied(applied, |index| self.node.revision_after(index));
+        }
     }
 
     /// Drops the present and the later deletions of keys that were taken over, each at a place in the log unless it is only proposed.

@@ -96,11 +96,15 @@ impl Takeovers {
     }
 
     /// Lowers the revisions of the takeovers up to `applied`. They were estimated as if every entry made a revision.
-    pub fn note_applied(&mut self, applied: Place) {
+    /// `exact` returns the revision after an entry, if that is known.
+    pub fn note_applied(&mut self, applied: Place, exact: impl Fn(u64) -> Option<i64>) {
         while let Some(hash) = self.unapplied.front() {
             match self.by_hash.get_mut(hash).map(|it| &mut it.place) {
                 Some(place) if place.index > applied.index => return,
-                Some(place) => place.revision = place.revision.min(applied.revision),
+                Some(place) => {
+                    place.revision =
+                        place.revision.min(exact(place.index).unwrap_or(applied.revision))
+                }
                 None => {}
             }
             self.unapplied.pop_front();
@@ -197,8 +201,8 @@ mod tests {
     fn takeover_behind_entries_without_a_revision_does_not_count_for_a_key_created_later() {
         let mut takeovers = Takeovers::new(Place::default());
         takeovers.add(b"key", at(100));
-        takeovers.note_applied(Place { index: 99, revision: 1 });
-        takeovers.note_applied(Place { index: 100, revision: 2 });
+        takeovers.note_applied(Place { index: 99, revision: 1 }, |_| None);
+        takeovers.note_applied(Place { index: 100, revision: 2 }, |_| None);
         assert_eq!([2, 3].map(|it| takeovers.has_since(b"key", it)), [true, false]);
     }
 
