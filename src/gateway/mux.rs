@@ -44,7 +44,7 @@ pub fn unescaped(path: &str) -> Option<String> {
     let mut octets = Vec::with_capacity(path.len());
     let mut rest = path.as_bytes();
     let mut has_slash_in_first = false;
-    // The length of what follows the first segment. The leading slash does not end that.
+    // The length of the path after its first segment.
     let later_bytes = path.bytes().skip(1).skip_while(|octet| *octet != b'/').count();
     while let Some((&octet, after)) = rest.split_first() {
         rest = after;

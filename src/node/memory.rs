@@ -17,7 +17,7 @@ const LASTING_PERCENT: u64 = 10;
 /// Beyond that, it grows only up to these uses of the budget.
 const GREEDY_TO_PERCENT: u64 = 50;
 const MODEST_TO_PERCENT: u64 = 80;
-/// From this use on, the estimates of the kinds are not believed. Some input may take far more memory than they assume.
+/// Greedy clients are refused from this heap use on, because some requests take far more memory than their estimates.
 const FULL_PERCENT: u64 = 90;
 /// Requests and responses can fill the heap between two measurements, so they have this limit of their own.
 const HELD_PERCENT: u64 = 40;

@@ -388,8 +388,8 @@ impl<S: Copy> WatchHub<S> {
         })
     }
 
-    /// Whether a watcher's client may still be at a `compacted` revision, although it can be told of progress up to
-    /// [`WatchHub::notified`]. The hub does not know what the sink has done with an event.
+    /// Whether a synced watcher needs a progress notification, because its client could resume at a `compacted` revision.
+    /// Events that the sink has denied count as sent here.
     pub(crate) fn needs_progress(&self, slot: WatcherSlot, compacted: i64) -> bool {
         let Some(watcher) = self.get(slot).filter(|_| self.all_synced([slot])) else {
             return false;

@@ -28,7 +28,7 @@ use crate::version;
 use health::{LIVEZ, READYZ, needs_linearizable_read};
 use host_check::HostCheck;
 
-/// No header with a longer name is used. HTTP/2 can repeat a name of 4 KB with one byte, so such names are not copied.
+/// Headers with longer names are ignored. The server uses none, and HPACK can repeat a name of 4 KB with one byte.
 const HEADER_NAME_BYTES_MAX: usize = 128;
 
 /// An HTTP request without its body.
@@ -132,7 +132,7 @@ impl Response {
         Response::text(431, "Request Header Fields Too Large\n")
     }
 
-    /// The refusal of a request while memory is short. Its body is that of a JSON call.
+    /// The response to a request that is refused because memory is short. The body is the JSON gateway's error.
     pub(in crate::rpc) fn too_many_requests() -> Response {
         let body = crate::gateway::failure(gateway::FULL.code as u8, &gateway::FULL.message);
         Response { status: 429, ..Response::of("application/json", body) }

@@ -97,7 +97,7 @@ pub(crate) struct Scheduler {
     pub received: u64,
     /// The cost of checking JWTs since the last turn.
     pub token_cost: u64,
-    /// The health checks that have passed the queues since the last turn.
+    /// The number of health checks that were answered without queueing since the last turn.
     pub passed_checks: usize,
     pub window: WriteWindow,
     pub orphans: orphans::Orphans,
@@ -236,7 +236,7 @@ impl Core {
             return self.enqueue(connections, class, caller, Work::Read(read));
         }
         match read {
-            // Queueing a flood of these must not use up the budget of the queues.
+            // Health checks are not charged here, or a flood of them would leave no budget for queued reads.
             Read::Http(..) => self.serve_read(connections, read),
             read => _ = self.measure(|core| core.serve_read(connections, read)),
         }

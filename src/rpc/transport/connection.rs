@@ -429,7 +429,7 @@ impl Connection {
         self.waiting.bytes() / limits::CALL_BYTES
     }
 
-    /// At least half of the open streams. A JSON request is not among the calls before its body has arrived.
+    /// An estimate of the number of open streams. A JSON request is in `gateway`, and also in `calls` once its body has arrived.
     #[inline]
     pub(crate) fn open_streams(&self) -> usize {
         self.calls.len().max(self.gateway.len())

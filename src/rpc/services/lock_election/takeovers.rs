@@ -52,11 +52,11 @@ pub fn searched_deletion(mut txn: &[u8]) -> Option<(Bytes, u64)> {
     Some((Compare::decode(field_of(txn, COMPARE_FIELD)?).ok()?.key, index))
 }
 
-/// A place in the log.
+/// A log index and its revision.
 #[derive(Clone, Copy, Default)]
 pub struct Place {
     pub index: u64,
-    /// At least the store's revision after that entry.
+    /// An upper bound on the store's revision after that entry.
     pub revision: i64,
 }
 
@@ -155,7 +155,7 @@ impl Takeovers {
             .is_some_and(|it| revision <= it.place.revision)
     }
 
-    /// Whether takeovers may be missing of a key that was created at this `revision`.
+    /// Whether this table may lack a takeover of a key that was created at this `revision`.
     pub fn may_lack_since(&self, revision: i64) -> bool {
         revision <= self.unknown.revision
     }

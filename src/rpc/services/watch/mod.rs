@@ -94,7 +94,7 @@ pub struct WatchCall {
     who: Option<Box<Identity>>,
     /// Whether its JWT was of an auth revision that this member had not reached.
     has_newer_token: bool,
-    /// The first revision that each watcher has not got, from the denial of its events until its end.
+    /// The revision of the first denied event, by watch ID. An entry stays until its watcher ends.
     denied: BTreeMap<i64, i64>,
     subscription: early_progress::Subscription,
     proxy: grpc_proxy::StreamState,

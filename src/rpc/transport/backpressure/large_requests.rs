@@ -46,8 +46,8 @@ pub(crate) struct LargeRequestQueue {
     blocked: Vec<ConnId>,
     /// The bytes that were reserved for slow uploads at the last scan.
     slow_bytes: usize,
-    /// The reserved bytes that were freed since the last reservation within the limit. Slow uploads that complete can leave the budget far above its
-    /// limit. Half of what is freed is then given out again, so that others do not wait for the whole excess.
+    /// The bytes that requests have released while the budget was exceeded, as it can be after slow uploads. New requests may reserve half of
+    /// these bytes, so that they need not wait until the budget is below its limit.
     freed_bytes: usize,
     /// The reserved bytes when `freed_bytes` was last updated.
     noted_bytes: usize,
@@ -106,9 +106,9 @@ impl Connection {
         }
     }
 
-    /// What a reservation counts towards its client's share: the size of its entry, which takes that much longer to propose.
+    /// The cost of an upload in the fair queue. It is the largest size that the request's log entry can have.
     fn upload_cost(&self, (stream, bytes): (StreamId, usize)) -> u64 {
-        // The entry of such a call has its name up to six times.
+        // The entry of a Lock or Campaign call repeats the name up to six times.
         let is_lock = matches!(
             self.calls.get(&stream).and_then(Call::method),
             Some(Method::Lock | Method::Campaign)

@@ -286,11 +286,11 @@ impl WorkerConnection {
     }
 }
 
-/// The input bytes that cost the main thread about as much as these headers. On the wire, they may have taken a few bytes.
+/// The bytes that a request's headers count towards the batch limit. The wire size is no measure, because HPACK compresses them.
 fn weight(head: &RequestHeaders) -> usize {
     match known_method(head) {
         Some(_) => head.bytes() / 4,
-        // Such a request is copied, parsed and answered at once.
+        // The main thread copies and parses the headers of other requests.
         None => head.bytes() + 256,
     }
 }

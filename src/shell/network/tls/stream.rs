@@ -21,7 +21,8 @@ pub enum ReadOutcome {
 }
 
 /// Reads up to `bytes_max` from the socket once, and decrypts the data into the buffer `input`. Calls `take` with each decrypted
-/// chunk, and with at most `bytes_max` in all. It also gets about the bytes by which the chunk's records were longer. The rest of a record stays in `session` for the next call.
+/// chunk, and with at most `bytes_max` in all. The second argument of `take` is the chunk's approximate record overhead in bytes.
+/// The rest of a record stays in `session` for the next call.
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
