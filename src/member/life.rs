@@ -77,6 +77,10 @@ pub struct Retirement {
     /// Whether a start with `--force-new-cluster` has written this. Its data may be the cluster's last.
     #[serde(default)]
     pub is_forced: bool,
+    /// Whether the member was removed, and has only the founding entry. It may have been emptied. With another such founder, it
+    /// would elect a leader once no member responds.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_removed: bool,
     #[serde(flatten)]
     pub(super) committed: Committed,
 }
@@ -149,6 +153,15 @@ impl Life {
             );
         }
         if let Some(retirement) = self.retirement(volume)? {
+            if retirement.is_removed {
+                let asks = matches!(self.cause, Some(Cause::Removed(_)))
+                    || self.settings.is_self_managed()
+                    || self.may_ask_for_successor(volume)?;
+                return match asks {
+                    true => Ok(Begin::Wait(Reason::Removed)),
+                    false => Err(End::Removed { was_ready: false }),
+                };
+            }
             // Even a member that is not replaced waits a moment, so that its peers can compare its entries.
             let waits = retirement.may_be_replaced && self.has_peers(volume)?;
             let line = retirement.explain(&self.settings);
@@ -207,6 +220,7 @@ impl Life {
                 evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
                 may_be_replaced: true,
                 is_forced: false,
+                is_removed: false,
                 committed: Committed::default(),
             })
         }))
@@ -222,6 +236,8 @@ impl Life {
             tracing::error!(%error, "could not record that this member must never vote again");
         }
         match retirement.may_be_replaced {
+            true if retirement.is_removed => End::Restart(Cause::Removed(retirement.committed)),
+            false if retirement.is_removed => End::Removed { was_ready: false },
             true => End::Restart(Cause::Retired(retirement)),
             false => End::Failed(retirement.explain(&self.settings)),
         }

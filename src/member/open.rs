@@ -109,6 +109,7 @@ impl Life {
                 evidence,
                 may_be_replaced: true,
                 is_forced: true,
+                is_removed: false,
                 committed: node.committed_before_force().clone(),
             };
             volume.write(File::Retired, &to_json(&retirement))?;

@@ -5,6 +5,7 @@ use super::failure::Failure;
 use super::life::{Cause, End, Life, Retirement};
 use super::settings::Repair;
 use super::volume::{File, KnownPeers, Volume, read_peers, to_json, with_checksum};
+use crate::apply::FOUNDING_INDEX;
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::autopilot::restore::Restore;
 use crate::autopilot::{self, Report, Response};
@@ -134,15 +135,16 @@ impl Serving {
     /// Returns why the member must stop. Call it after each turn.
     pub fn must_stop(&self, node: &Node, was_ready: bool) -> Option<Stop> {
         let restart = |cause| Some(Stop::End(End::Restart(cause)));
-        let retire = |evidence, may_be_replaced| {
-            let committed = node.committed();
-            let retirement = Retirement { evidence, may_be_replaced, is_forced: false, committed };
+        let retire = |evidence, may_be_replaced, is_removed| {
+            let (committed, is_forced) = (node.committed(), false);
+            let retirement =
+                Retirement { evidence, may_be_replaced, is_forced, is_removed, committed };
             Some(Stop::Retire(retirement, node.unconfirmed_writes()))
         };
         let is_managed = self.life.settings.is_self_managed();
         if let Some(evidence) = node.evidence_of_copy() {
             // With etcd's flags, a blank directory may only hide a volume that is not mounted yet.
-            return retire(evidence, is_managed || !node.is_blank());
+            return retire(evidence, is_managed || !node.is_blank(), false);
         }
         let Some(reason) = node.stop_reason() else {
             return if node.has_replaced_store() {
@@ -155,14 +157,20 @@ impl Serving {
         };
         // A copy's request may have removed this member while it was down. The others must compare its entries.
         let reports = !was_ready && self.life.settings.repair == Repair::Members;
+        let is_empty_founder = node.raft().last_index().0 == FOUNDING_INDEX
+            && node.applier.mvcc.current_revision() <= 1;
         match reason {
+            // An emptied member has forgotten its log, which keeps other removed members from forming a majority.
+            StopReason::Removed if !is_managed && is_empty_founder => {
+                retire(reason.to_string(), self.is_being_repaired(node) || reports, true)
+            }
             StopReason::Removed if is_managed || self.is_being_repaired(node) || reports => {
                 Some(Stop::Rejoin(node.committed(), node.unconfirmed_writes()))
             }
             StopReason::Removed => Some(Stop::End(End::Removed { was_ready })),
             StopReason::Contradiction(StepError::DataLost { .. }) => {
                 let may_be_replaced = is_managed || matches!(node.history(), History::Bound { .. });
-                retire(reason.to_string(), may_be_replaced)
+                retire(reason.to_string(), may_be_replaced, false)
             }
             // None of these shows whose data is right.
             StopReason::Contradiction(_) | StopReason::TooOld(_) | StopReason::Inconsistent => {

@@ -297,6 +297,32 @@ fn force_new_cluster_recovers_from_quorum_loss() {
 }
 
 #[test]
+fn emptied_member_remembers_its_removal_when_no_member_responds() {
+    let mut cluster = Cluster::start(3, &[]);
+    block_on(async {
+        let leader = cluster.leader().await;
+        let removed = (leader + 1) % 3;
+        let request = pb::MemberRemoveRequest { id: cluster.id(removed).await };
+        cluster.kill(removed);
+        std::fs::remove_dir_all(cluster.data_dir(removed)).expect("its data");
+        let client = Client::try_connect(cluster.members[leader].client).await.expect("it serves");
+        let deadline = Instant::now() + TIMEOUT;
+        // The leader refuses until it has been connected to the third member for a while.
+        while client.call("/etcdserverpb.Cluster/MemberRemove", &request).await.code() != 0 {
+            assert!(Instant::now() < deadline, "the member is not removed");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        // Its old flags would let it found a second cluster with another such member.
+        for _ in 0..2 {
+            let ended = run_to_end(&mut cluster.command(removed));
+            let told = ended.log.iter().any(|line| line.contains("permanently removed"));
+            assert!(told && ended.status.code() == Some(1), "{ended:?}");
+            cluster.running().into_iter().for_each(|at| cluster.kill(at));
+        }
+    });
+}
+
+#[test]
 fn peers_with_different_cluster_ids_reject_each_other() {
     let mut cluster = Cluster::stopped(2, &[]);
     cluster.launch(0);

@@ -199,6 +199,7 @@ impl<'a> Run<'a> {
                     evidence: "lost".to_owned(),
                     may_be_replaced: true,
                     is_forced: false,
+                    is_removed: false,
                     committed: Default::default(),
                 };
                 let end = life.retire(retirement, &mut self.volume);
