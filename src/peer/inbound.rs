@@ -9,7 +9,7 @@ use super::claims::Claims;
 use super::etcd::{self, EtcdInbound};
 use super::frame::{Frame, Frames};
 use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, Listing, Refusal, Roster};
-use super::limits::{HANDSHAKE_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PONGS_BYTES_MAX};
+use super::limits::{HANDSHAKE_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PING_INTERVAL_MS, PONGS_BYTES_MAX};
 use super::queue::Queue;
 use super::{PeerError, codec, reports};
 use crate::autopilot::Report;
@@ -35,6 +35,8 @@ pub struct Inbound {
     pub(super) report: Option<Box<(Report, Option<KeptTerms>)>>,
     has_sent: bool,
     heard_us: u64,
+    /// The content of the last ping, and the time of the last pong.
+    last_pong: (u64, u64),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +87,7 @@ impl Inbound {
             report: None,
             has_sent: false,
             heard_us: now_us,
+            last_pong: (0, now_us),
         }
     }
 
@@ -149,15 +152,7 @@ impl Inbound {
                     self.heard_us = now_us;
                 }
                 Stage::Greeted(hello) => match frame.kind {
-                    // Stop responding to a peer that does not read its pongs.
-                    hello::PING if self.output.len() > PONGS_BYTES_MAX => {}
-                    hello::PING => {
-                        hello::put_u64_frame(
-                            hello::PONG,
-                            hello::read_u64_frame(frame)?,
-                            &mut self.output,
-                        );
-                    }
+                    hello::PING => self.pong(hello::read_u64_frame(frame)?, now_us),
                     _ if self.claims.receive_status(hello.version, &frame)? => {}
                     _ => {
                         let message = codec::decode(hello.from, hello.to, hello.version, frame)?;
@@ -167,7 +162,23 @@ impl Inbound {
                 Stage::Over => return Err(PeerError::OutOfPlace { kind: frame.kind }),
             }
         }
+        // On a slow link, the next ping waits behind large frames, and the peer would close the connection. It measures the round
+        // trip only on the urgent connection.
+        let (ping, sent_us) = self.last_pong;
+        if self.hello().is_some_and(|hello| hello.lane != Class::Urgent)
+            && now_us >= sent_us + 2 * PING_INTERVAL_MS * 1000
+        {
+            self.pong(ping, now_us);
+        }
         Ok(())
+    }
+
+    fn pong(&mut self, ping: u64, now_us: u64) {
+        self.last_pong = (ping, now_us);
+        // Stop responding to a peer that does not read its pongs.
+        if self.output.len() <= PONGS_BYTES_MAX {
+            hello::put_u64_frame(hello::PONG, ping, &mut self.output);
+        }
     }
 
     fn first(

@@ -665,6 +665,26 @@ fn connection_does_not_time_out_while_a_slow_write_makes_progress() {
 }
 
 #[test]
+fn receiver_of_a_slow_frame_sends_pongs_except_on_the_urgent_connection() {
+    let cluster = cluster();
+    let told = etcd::LocalState::default();
+    let roster = Roster { own: TO, cluster: &cluster, is_removal_settled: true, minimum: 1, told };
+    for (lane, expected) in [(Class::Data, 9), (Class::Bulk, 9), (Class::Urgent, 0)] {
+        let (mut inbound, mut stream) = (Inbound::new(0), Vec::new());
+        hello(lane).encode(&mut stream);
+        super::frame::put(&mut stream, hello::PING, |body| body.resize(body.len() + 1_000_000, 0));
+        let mut responses = 0;
+        for (step, part) in stream.chunks(1_000).take(100).enumerate() {
+            let now_us = step as u64 * 100 * MS;
+            inbound.receive(part.to_vec().into(), roster, now_us, &mut Vec::new()).unwrap();
+            responses += usize::from(step > 0 && inbound.has_output());
+            inbound.take_output(usize::MAX, &mut Vec::new());
+        }
+        assert_eq!(responses, expected, "{lane:?}");
+    }
+}
+
+#[test]
 fn pongs_do_not_pile_up_when_the_peer_never_reads() {
     let cluster = cluster();
     let roster = Roster {
