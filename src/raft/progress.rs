@@ -3,7 +3,7 @@
 //! Invariant: `0 <= matched < next`. Entries up to `matched` are durable on the follower. Entries between `matched` and
 //! `next` are in flight or only assumed to be there.
 //!
-//! - *Probe*: the point where the logs match is unknown. One `Append` is sent per response or heartbeat.
+//! - *Probe*: the point where the logs match is unknown. One `Append` is sent per response, and an empty one per heartbeat.
 //! - *Replicate*: that point is known. `Append`s are pipelined, up to the `Inflight` window.
 //! - *Snapshot*: the entries that the follower needs are compacted. No `Append` is sent until the snapshot has arrived
 //!   or failed.
@@ -17,8 +17,8 @@ use super::types::{LogIndex, NodeId};
 pub(super) enum ProgressState {
     Probe {
         /// Whether the leader is waiting for the response to an `Append` that tests where the follower's log matches
-        /// its own. While this is true, the leader sends the follower no further `Append`. A heartbeat response also
-        /// ends the wait.
+        /// its own. While this is true, the leader sends the follower no further entries. A heartbeat response causes
+        /// an empty `Append`.
         sent: bool,
     },
     Replicate,
@@ -173,14 +173,6 @@ impl Inflight {
         }
     }
 
-    /// Stops counting the oldest unacknowledged `Append` as in flight, which makes room to send another. Used when its
-    /// acknowledgement may have been lost.
-    pub(super) fn free_first(&mut self) {
-        if let Some((_, bytes)) = self.sent.pop_front() {
-            self.bytes -= bytes;
-        }
-    }
-
     fn clear(&mut self) {
         self.sent.clear();
         self.bytes = 0;
@@ -235,8 +227,7 @@ mod tests {
         assert!(inflight.is_full(2, 9999));
         inflight.free_up_to(LogIndex(8));
         assert_eq!((inflight.count(), inflight.bytes()), (1, 1));
-        inflight.free_first();
-        inflight.free_first();
+        inflight.free_up_to(LogIndex(9));
         assert_eq!((inflight.count(), inflight.bytes()), (0, 0));
     }
 

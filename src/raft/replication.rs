@@ -83,23 +83,31 @@ impl Raft {
     fn send_append(&mut self, slot: usize) -> bool {
         let last = self.log.last().index;
         let commit = self.log.commit();
-        let progress = &mut self.progress[slot];
-        let is_replicating = match progress.state {
-            ProgressState::Snapshot { .. } | ProgressState::Probe { sent: true } => return false,
-            ProgressState::Probe { sent: false } => false,
-            ProgressState::Replicate => true,
+        let progress = &self.progress[slot];
+        let (count_max, bytes_max) =
+            (self.config.inflight_appends_max, self.config.inflight_bytes_max);
+        let (is_replicating, is_paused) = match progress.state {
+            ProgressState::Snapshot { .. } => return false,
+            ProgressState::Probe { sent } => (false, sent),
+            ProgressState::Replicate => (true, progress.inflight.is_full(count_max, bytes_max)),
         };
-        if is_replicating {
-            // Without new entries, an empty `Append` spares the follower the wait for a heartbeat to learn of a commit.
-            let has_updates =
-                progress.next <= last || progress.sent_commit < commit || progress.needs_append;
-            let (count_max, bytes_max) =
-                (self.config.inflight_appends_max, self.config.inflight_bytes_max);
-            if !has_updates || progress.inflight.is_full(count_max, bytes_max) {
-                return false;
-            }
+        // Without new entries, an empty `Append` spares the follower the wait for a heartbeat to learn of a commit.
+        let has_updates = !is_replicating || progress.next <= last || progress.sent_commit < commit;
+        if (is_paused || !has_updates) && !progress.needs_append {
+            return false;
         }
         let index = progress.next.prev();
+        // The response to an empty `Append` shows whether the earlier ones were lost. More entries would clog a slow link.
+        if is_paused
+            && let Some(term) = self.log.term_in_past(index)
+            && index >= self.oldest_index()
+        {
+            if is_replicating {
+                self.mark(Mark::FullWindowOpened);
+            }
+            self.send_page(slot, LogPosition { index, term }, Vec::new());
+            return false;
+        }
         let Some(term) = self.log.term(index) else {
             // The entries are compacted. Send a snapshot, unless the caller can read them back (`read_back.rs`).
             if !self.is_read_back(index) {
@@ -178,28 +186,18 @@ impl Raft {
 
     pub(super) fn handle_heartbeat_response(&mut self, from: NodeId, round: u64) {
         let (last, ticks) = (self.log.last().index, self.ticks);
-        let (count_max, bytes_max) =
-            (self.config.inflight_appends_max, self.config.inflight_bytes_max);
         let Some(progress) = self.progress_of(from) else { return };
         progress.heard(ticks);
         progress.confirmed_round = progress.confirmed_round.max(round);
-        match progress.state {
-            // The follower is reachable, and the last probe may have been lost, so allow another. Heartbeats for reads are
-            // too frequent for that.
-            ProgressState::Probe { .. } if progress.may_force_append => {
-                progress.may_force_append = false;
-                progress.state = ProgressState::Probe { sent: false };
-            }
-            ProgressState::Replicate if progress.matched < last && progress.may_force_append => {
-                progress.may_force_append = false;
-                progress.needs_append = true;
-                // If all appends in a full window were lost, no acknowledgement would ever free a slot.
-                if progress.inflight.is_full(count_max, bytes_max) {
-                    progress.inflight.free_first();
-                    self.mark(Mark::FullWindowOpened);
-                }
-            }
-            _ => {}
+        let may_have_lost = match progress.state {
+            ProgressState::Probe { .. } => true,
+            ProgressState::Replicate => progress.matched < last,
+            ProgressState::Snapshot { .. } => false,
+        };
+        // The follower is reachable, and an `Append` or its response may have been lost, so send another. Heartbeats for reads
+        // are too frequent for that.
+        if may_have_lost && progress.may_force_append {
+            (progress.may_force_append, progress.needs_append) = (false, true);
         }
         self.respond_to_confirmed_reads();
     }

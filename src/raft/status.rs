@@ -174,8 +174,8 @@ marks! {
     LogTruncated,
     AppendRejected,
     OldRejection,
-    /// The leader allowed one more `Append` to a follower that had reached the limit on unacknowledged appends, because
-    /// an acknowledgement was probably lost.
+    /// The leader sent an empty `Append` to a follower that had reached the limit on unacknowledged appends, because
+    /// an acknowledgement may have been lost.
     FullWindowOpened,
     ReadDeferred,
     UnaskedReadAnswer,

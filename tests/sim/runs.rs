@@ -290,7 +290,7 @@ fn removed_member_names_a_remedy_if_its_cluster_is_gone() {
 /// Regression test. A late message of a crashed only voter raised an alarm that named no remedy.
 #[test]
 fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
-    let world = run(120_002_477);
+    let world = run_with(120_002_478, params_of(120_002_477));
     assert!(world.members.keys().any(|it| crate::log::last_remedy_us(*it, "late mess").is_some()));
 }
 
@@ -298,12 +298,6 @@ fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
 #[test]
 fn founders_restore_no_alarm_of_the_lost_cluster() {
     run(120_001_043);
-}
-
-/// With this seed, the leader crashes between the alarm for a member and its removal.
-#[test]
-fn alarm_for_a_member_that_is_not_removed_after_all_names_its_remedy() {
-    assert!(run(120_001_003).counts.contains_key("looks at a member that stayed after its alarm"));
 }
 
 /// Regression test. With this seed, a restored founder ran on an outline at once, and then took its store for a foreign one.

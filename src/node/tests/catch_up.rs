@@ -121,6 +121,23 @@ fn member_is_rejoining_while_data_arrives_that_it_cannot_apply_yet() {
 }
 
 #[test]
+fn leader_neither_repeats_entries_nor_exceeds_its_window_on_a_slow_link() {
+    let mut net = loaded();
+    let (leader, follower) = (net.leader(), net.follower());
+    net.slow_link = Some(SlowLink::to(follower, 2_000).with_urgent_lane());
+    net.node(leader).raft.unreachable(NodeId(follower));
+    let queued = |net: &Net| net.slow_link.as_ref().unwrap().queued_bytes();
+    // The first value is the probe, which takes 4.5 s.
+    net.put_now(leader, "probe", &"x".repeat(900_000));
+    (0..30).for_each(|_| net.put_now(leader, "later", &"x".repeat(900_000)));
+    net.run(1_000);
+    assert!((900_000..1_000_000).contains(&queued(&net)), "{}", queued(&net));
+    net.run(8_000);
+    let window = crate::raft::limits::INFLIGHT_BYTES_MAX;
+    assert!(queued(&net).abs_diff(window) < 1_000_000, "{}", queued(&net));
+}
+
+#[test]
 fn joining_member_needs_only_one_snapshot_under_write_load() {
     let mut net = loaded();
     let leader = net.leader();

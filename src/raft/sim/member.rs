@@ -231,7 +231,7 @@ impl Member {
         let wanted: Vec<_> = raft.wanted_pages().collect();
         for (to, first) in wanted {
             let past = self.disk.past.iter().skip_while(|entry| entry.index < first);
-            let page: Vec<Entry> = past.take(3).cloned().collect();
+            let page: Vec<Entry> = past.take(2).cloned().collect();
             assert!(raft.give_page(to, page), "it was wanted");
             self.pages += 1;
         }

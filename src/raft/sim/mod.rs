@@ -13,7 +13,7 @@ use super::Mark;
 use world::World;
 
 const STEPS: usize = 5000;
-const SEEDS: u64 = 120;
+const SEEDS: u64 = 360;
 
 /// The branches of the Raft code that are exempt from the simulation's coverage check. (A `Mark` names a branch whose
 /// executions are counted.) The first three are too rare for a short simulation, and the last cannot happen with

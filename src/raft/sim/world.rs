@@ -149,7 +149,7 @@ impl World {
         let configuration = Configuration::of_voters((1..=voters).map(NodeId));
         let begin = LogPosition { index: LogIndex(1), term: Term(1) };
         let apply_unpersisted = random.below(2) == 0;
-        let reads_back = random.below(3) > 0;
+        let reads_back = random.below(4) > 0;
         let members = (1..=voters + 2)
             .map(|id| {
                 let mut config = Config::new(NodeId(id));

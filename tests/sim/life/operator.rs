@@ -90,7 +90,7 @@ impl World {
     }
 
     /// Does what the messages of the members ask for.
-    fn attend(&mut self) {
+    pub(super) fn attend(&mut self) {
         self.make_room();
         let may_repair = self.life_params().repair != Some(false);
         // A store that was damaged while its outline did not fit the log can only be replaced with its member.

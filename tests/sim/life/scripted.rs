@@ -341,6 +341,48 @@ fn member_that_has_resumed_withdraws_its_request_to_join() {
     assert!(!host.files.contains_key(&File::Joining));
 }
 
+#[test]
+fn alarm_for_a_member_that_is_not_removed_after_all_names_its_remedy() {
+    let _reading = log::read();
+    let (mut world, leader) = running_cluster();
+    (0..20).for_each(|_| _ = write(&mut world, leader));
+    world.checkpoint_all();
+    let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+    let (copy, witness) = (others[0], others[1]);
+    for &id in &others {
+        keep_stopped(&mut world, id);
+        world.life.injected.doubtful.insert(world.members[&id].facts.id);
+    }
+    for damage in 0..20 {
+        world.member(copy).store_disk.rot(&mut Random::new(damage), true);
+        world.member(witness).log_disk.rot(&mut Random::new(damage), false);
+    }
+    // One member gets the leader's store. Only the other could confirm that, but it asks for its replacement.
+    world.doubt(world.members[&copy].facts.id);
+    start(&mut world, copy);
+    world.run_until(world.now_us + 20_000_000);
+    world.doubt(world.members[&witness].facts.id);
+    start(&mut world, witness);
+    let is_named = |id| log::last_remedy_us(id, "could have confirmed a copied store").is_some();
+    let deadline_us = world.now_us + 120_000_000;
+    while !is_named(leader) && !is_named(copy) {
+        assert!(world.now_us < deadline_us, "{}", world.describe());
+        world.run_until(world.now_us + 20);
+    }
+    // The removal is lost with the leader's unwritten entries.
+    let ids = world.member_ids();
+    ids.iter().for_each(|id| isolate(&mut world, *id));
+    ids.iter().for_each(|id| _ = world.crash(*id));
+    keep_stopped(&mut world, witness);
+    world.member(witness).log_disk.end_passing_errors();
+    start(&mut world, witness);
+    world.net.cut.clear();
+    assert!(world.expect_recovery());
+    world.attend();
+    let has_stayed = world.counts.contains_key("looks at a member that stayed after its alarm");
+    assert!(has_stayed, "{}", world.describe());
+}
+
 /// Another member's fault must not excuse members that never read their sound logs again.
 #[cfg(feature = "mutants")]
 #[test]
