@@ -36,7 +36,7 @@
 
 mod budget;
 mod claims;
-mod codec;
+pub(crate) mod codec;
 mod compat;
 pub mod etcd;
 mod frame;

@@ -357,7 +357,13 @@ impl Transport {
             End::Accepted(number) => self.receive_accepted(node, number, data, now_us, wall_ms),
         };
         // Buffers only grow when bytes arrive, so this is the one place to check the budget.
-        let Err(error) = received else { return self.enforce_budget(node, now_us) };
+        let Err(error) = received else {
+            let partial = budget::receiving(node, &self.links, &self.accepted);
+            if partial.iter().any(|it| it.end == end && it.sender == budget::Sender::Leader) {
+                node.note_partial_message();
+            }
+            return self.enforce_budget(node, partial, now_us);
+        };
         if let End::Accepted(number) = end {
             let from = self.accepted.get(&number).and_then(Inbound::sender);
             let error = error.to_string();
@@ -372,9 +378,8 @@ impl Transport {
     }
 
     /// Closes connections whose partly received messages take too much memory.
-    fn enforce_budget(&mut self, node: &mut Node, now_us: u64) {
-        let all = budget::receiving(node, &self.links, &self.accepted);
-        for end in self.budget.check(all, node.request_bytes_max()) {
+    fn enforce_budget(&mut self, node: &mut Node, partial: Vec<budget::Receiving>, now_us: u64) {
+        for end in self.budget.check(partial, node.request_bytes_max()) {
             let reason = "its incomplete message takes too much memory";
             self.report_error(node, None, reason, now_us);
             self.lost(node, end, reason, now_us);

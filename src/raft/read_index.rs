@@ -88,6 +88,14 @@ impl Raft {
         Ok(())
     }
 
+    /// Lets the forwarded read `context` wait for its response for this many election timeouts, instead of one.
+    pub(crate) fn extend_read(&mut self, context: u64, elections: u64) {
+        let deadline = self.ticks + elections * u64::from(self.config.election_ticks);
+        if let Some(read) = self.reads.forwarded.iter_mut().find(|(asked, _)| *asked == context) {
+            read.1 = deadline;
+        }
+    }
+
     pub(super) fn handle_read_index(&mut self, from: NodeId, incarnation: u64, context: u64) {
         // Otherwise the request is dropped, and expires at the member that sent it.
         if self.role == Role::Leader && self.reads.waiting() < self.config.reads_max {
@@ -175,12 +183,9 @@ impl Raft {
     }
 
     pub(super) fn expire_forwarded_reads(&mut self) {
-        let now = self.ticks;
-        // All reads get the same timeout, so the queue is ordered by deadline.
-        while let Some((context, _)) = self.reads.forwarded.pop_front_if(|(_, until)| *until <= now)
-        {
-            self.reads.lost.push(context);
-        }
+        let (now, Reads { forwarded, lost, .. }) = (self.ticks, &mut self.reads);
+        lost.extend(forwarded.iter().filter(|(_, until)| *until <= now).map(|(read, _)| *read));
+        forwarded.retain(|(_, until)| *until > now);
     }
 
     /// Fails all pending reads, because the leader has changed or is no longer known.

@@ -79,6 +79,7 @@ errors! {
     TIMEOUT_LEADER_FAILURE, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
     TIMEOUT_CONNECTION_LOST, Unavailable, "etcdserver: request timed out, possibly due to connection lost";
     STOPPED, Unavailable, "etcdserver: server stopped";
+    CATCHING_UP, Unavailable, "ringd: this member is catching up with the others";
     TIMEOUT, Unavailable, "etcdserver: request timed out";
     CORRUPT, DataLoss, "etcdserver: corrupt cluster";
     // Depending on its build, etcd has a normal or a no-break space after the colon.

@@ -31,6 +31,7 @@
 //! | `transport/backpressure/` | delays large requests, and the calls of clients that read slowly |
 //! | `transport/workers/` | I/O workers, which serve connections on other threads |
 //! | `timeouts.rs` | ends calls whose deadline has passed |
+//! | `behind.rs` | sends clients elsewhere while a restarted member catches up |
 //! | `traffic/` | statistics by prefix, client and method, and refusals for the audit log |
 //! | `method.rs` | the table of all RPCs |
 //! | `encode.rs`, `error.rs` | the wire form of responses and errors |
@@ -38,6 +39,7 @@
 //! | `metrics/` | Prometheus metrics |
 
 mod access;
+mod behind;
 mod compat;
 mod encode;
 mod error;
@@ -166,6 +168,7 @@ struct Core {
     stopping: bool,
     /// Whether the member accepts connections although it is not ready yet. Status is then the only RPC that it serves.
     is_early: bool,
+    behind: behind::Behind,
     json_cost: JsonCost,
     /// The memory of the long errors that the gateway keeps.
     long_errors: Total,
@@ -223,6 +226,7 @@ impl Server {
                 read_jobs: ReadJobQueue::default(),
                 stopping: false,
                 is_early: false,
+                behind: behind::Behind::default(),
                 json_cost: JsonCost::default(),
                 long_errors: Total::default(),
                 output: Output::default(),
@@ -306,7 +310,7 @@ impl Server {
     }
 
     pub fn is_early(&self) -> bool {
-        self.core.is_early
+        self.core.serves_only_status()
     }
 
     pub fn node(&self) -> &Node {
@@ -421,6 +425,7 @@ impl Server {
         if core.node.is_leaderless() {
             self.end_streams_without_leader();
         }
+        self.redirect_while_behind();
         self.connections.timeout(now_ms);
         self.evict_large_responses();
         self.evict_unfinished_headers();

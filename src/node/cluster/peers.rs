@@ -178,10 +178,12 @@ impl Node {
             }
             return;
         }
-        if let Body::Append { entries, .. } = &message.body
-            && (self.is_full() || !self.can_append(from, entries))
-        {
-            return;
+        if let Body::Append { entries, .. } = &message.body {
+            let is_dropped = self.is_full() || !self.can_append(from, entries);
+            self.cluster.rejoining.note_append(!entries.is_empty(), is_dropped, self.now_ms);
+            if is_dropped {
+                return;
+            }
         }
         if let Body::Append { prev, entries, .. } = &message.body
             && let Some(index) = self.foreign_first_request(*prev, entries)
@@ -243,7 +245,6 @@ impl Node {
 
     pub(in crate::node) fn step(&mut self, message: raft::Message) {
         let is_of_member = self.applier.cluster.member(message.from.0).is_some();
-        self.cluster.rejoining.note(&message.body, self.now_ms);
         // Other errors only mean that Raft has dropped the message, which is as harmless as losing it.
         if let Err(error) = self.raft.step(message)
             && error.is_fatal()

@@ -571,6 +571,7 @@ impl Node {
         let is_requested = incoming.is_requested;
         self.yield_disk_space();
         self.reject_snapshot();
+        self.skip_rejoining();
         if mutants::follows(OldRule::RoomNotChecked) {
             return self.raise_nospace();
         }

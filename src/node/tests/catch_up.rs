@@ -5,7 +5,9 @@ use super::disasters::checkpoint;
 use super::slow_link::SlowLink;
 use super::*;
 use crate::membership::{Change, Member};
+use crate::node::Class;
 use crate::node::message::SnapshotMessage;
+use crate::peer::{Hello, Identity, Transport};
 use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId};
 
 /// A three-member cluster with a few megabytes of data.
@@ -116,6 +118,65 @@ fn member_is_rejoining_while_data_arrives_that_it_cannot_apply_yet() {
             assert!(net.node(follower).is_rejoining());
         }
         net.run(6_000);
+        assert!(!net.node(follower).is_rejoining());
+    }
+}
+
+#[test]
+fn member_is_rejoining_while_a_large_append_arrives_slowly() {
+    let mut net = loaded();
+    let (leader, follower) = (NodeId(net.leader()), net.follower());
+    net.stop(follower);
+    net.start(follower);
+    net.isolate(follower);
+    let (to, term) = (NodeId(follower), net.node(leader.0).raft().term());
+    let message = |body| PeerMessage::Raft(Message { from: leader, to, term, body });
+    let data = vec![0; 2 << 20].into();
+    let entry = Entry { index: LogIndex(1_001), term, kind: EntryKind::Normal, data };
+    let prev = LogPosition { index: LogIndex(1_000), term };
+    let cluster = net.node(follower).applier.cluster.id;
+    let mut stream = Vec::new();
+    Hello { version: 1, cluster, from: leader, to, lane: Class::Data }.encode(&mut stream);
+    let append = message(Body::Append { prev, commit: prev.index, entries: vec![entry] });
+    crate::peer::codec::encode(&append, 1, &mut stream);
+
+    let mut transport = Transport::new(Identity { cluster, member: to });
+    let end = transport.accept(net.node(follower).now_ms * 1000).unwrap();
+    for part in stream.chunks(50_000).take(40) {
+        let node = net.node(follower);
+        let now_ms = node.now_ms;
+        node.receive(leader, message(Body::Heartbeat { commit: LogIndex(0), round: 0 }), now_ms);
+        transport.receive(node, end, part.to_vec().into(), None, now_ms * 1000, now_ms);
+        net.run(500);
+        assert!(net.node(follower).is_rejoining());
+    }
+}
+
+#[test]
+fn member_rejoins_although_its_round_trip_exceeds_an_election_timeout() {
+    let mut net = loaded();
+    let (leader, follower) = (net.leader(), net.follower());
+    net.stop(follower);
+    net.slow_link = Some(SlowLink::to(follower, 1 << 20).with_delay(150));
+    net.start(follower);
+    net.write_on(leader, 800, 1);
+    assert!(!net.node(follower).is_rejoining());
+}
+
+#[test]
+fn member_without_space_for_a_snapshot_serves_what_it_has() {
+    let mut net = loaded();
+    net.members.iter_mut().for_each(|fixture| fixture.reads_log = false);
+    let (leader, follower) = (net.leader(), net.follower());
+    net.stop(follower);
+    net.write_on(leader, 2_000, 5);
+    net.log_bytes(leader);
+    net.fixture(follower).disks.is_incoming_full = true;
+    net.start(follower);
+    net.until("a snapshot", |net| net.node(follower).arriving().is_some());
+    net.run(1_000);
+    for _ in 0..2_000 {
+        net.step();
         assert!(!net.node(follower).is_rejoining());
     }
 }

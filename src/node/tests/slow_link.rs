@@ -37,6 +37,10 @@ impl SlowLink {
         SlowLink { has_urgent_lane: true, ..self }
     }
 
+    pub fn with_delay(self, steps: usize) -> SlowLink {
+        SlowLink { delayed: vec![Vec::new(); steps].into(), ..self }
+    }
+
     /// The entry data that waits to be transmitted.
     pub fn queued_bytes(&self) -> usize {
         self.queue.iter().map(|(_, _, message)| entry_bytes(message)).sum()

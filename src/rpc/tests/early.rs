@@ -1,8 +1,11 @@
 //! A member that accepts clients before it is ready.
 
 use super::fixture::{Fixture, Peer, frame};
+use super::trio::Trio;
 use crate::h2::{ErrorCode, encode_block};
-use crate::proto::etcdserverpb::{PutRequest, PutResponse, StatusRequest, StatusResponse};
+use crate::proto::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, StatusRequest, StatusResponse,
+};
 
 const HOW_FAR: &str = "catching up with the other members: entry ";
 
@@ -47,4 +50,48 @@ fn member_that_is_not_ready_reports_catch_up_progress_and_rejects_other_calls() 
     peer.take(&mut fixture);
     peer.answers[&taken].message::<PutResponse>();
     assert_eq!(get(&mut fixture, &mut peer, b"/readyz", 3), "ok\n");
+}
+
+#[test]
+fn restarted_member_that_turns_out_to_be_far_behind_sends_its_clients_elsewhere() {
+    let mut trio = Trio::new(true);
+    let (leader, follower) = (trio.leader, trio.follower);
+    let put = PutRequest { key: "k".into(), ..Default::default() };
+    let range = RangeRequest { key: "k".into(), ..Default::default() };
+    trio.lags = true;
+    trio.ok(leader, "KV/Put", "", &put);
+    trio.members[follower].restart();
+    trio.members[follower].server.node_mut().note_partial_message();
+    trio.clients[follower] = trio.members[follower].connect();
+    trio.pass(200);
+    let [watch, renewal, read, write] =
+        ["Watch/Watch", "Lease/LeaseKeepAlive", "KV/Range", "KV/Put"]
+            .map(|path| trio.open(follower, path, ""));
+    let unsent = trio.open(follower, "KV/Put", "");
+    trio.send(follower, read, &range, true);
+    trio.send(follower, write, &put, true);
+    trio.pass(1_500);
+    for stream in [watch, renewal] {
+        let message = "ringd: this member is catching up with the others";
+        assert_eq!(trio.clients[follower].status(stream), (Some("14"), message));
+    }
+    for stream in [read, unsent] {
+        let reset = trio.clients[follower].answers[&stream].reset;
+        assert_eq!(reset, Some(ErrorCode::REFUSED_STREAM.0));
+    }
+
+    let member = &mut trio.members[follower];
+    let mut late = member.connect();
+    let ready = get(member, &mut late, b"/readyz", 1);
+    assert!(ready.contains(HOW_FAR), "{ready}");
+    let mut late = member.connect();
+    let refused = late.call(member, "/etcdserverpb.KV/Put", &put);
+    late.take(member);
+    assert_eq!(late.answers[&refused].reset, Some(ErrorCode::REFUSED_STREAM.0));
+
+    trio.lags = false;
+    trio.pass(500);
+    assert_eq!(trio.clients[follower].status(write), (Some("0"), ""));
+    trio.clients[follower] = trio.members[follower].connect();
+    trio.ok(follower, "KV/Range", "", &range);
 }

@@ -190,7 +190,7 @@ impl Server {
     /// Rejects a call because this member is not ready, in a way that makes the client retry on another member. It
     /// first sends GOAWAY, so that the client does not pick this connection again. It then resets the stream with
     /// REFUSED_STREAM, which means that the call is safe to retry.
-    fn reject_as_not_ready(&mut self, id: ConnId, stream: StreamId) {
+    pub(in crate::rpc) fn reject_as_not_ready(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         if let Some(mut h2) = connection.h2() {
             h2.go_away(b"this member is not ready");
@@ -420,7 +420,11 @@ impl Core {
     /// Whether this member serves `method` now. A member that is not ready yet, as while it joins the cluster, serves
     /// only Status.
     fn can_respond(&self, method: Method) -> bool {
-        !self.is_early || method == Method::Status
+        !self.serves_only_status() || method == Method::Status
+    }
+
+    pub(in crate::rpc) fn serves_only_status(&self) -> bool {
+        self.is_early || self.behind.is_on
     }
 
     /// Checks the request headers of a gRPC call, in the order of etcd's interceptors. Returns the call's initial

@@ -221,6 +221,7 @@ impl Peers {
         let (arriving, arrived) = match arriving.write(&reactor.database_path()).await {
             Ok(written) => written,
             Err(error) => {
+                reactor.server().borrow_mut().node_mut().skip_rejoining();
                 let error = format!("cannot store the snapshot from an etcd member: {error}");
                 self.drive(reactor, |it, node, now_us| it.report_error(node, None, &error, now_us));
                 return self.lost(reactor, peer, "");

@@ -159,7 +159,7 @@ impl Core {
             None if !self.node.has_store() || (self.is_early && self.node.needs_store()) => {
                 Some("the store is damaged; waiting for a copy from another member".to_owned())
             }
-            None if self.is_early && self.other_histories().next().is_none() => {
+            None if self.serves_only_status() && self.other_histories().next().is_none() => {
                 let applied = self.node.applier.applied_index();
                 Some(format!("catching up with the other members: entry {applied} is applied"))
             }
