@@ -164,6 +164,7 @@ struct Core {
     held_input: HeldInput,
     release: Release,
     workers: Vec<Relay>,
+    worker_backlog: transport::workers::Backlog,
     read_jobs: ReadJobQueue,
     stopping: bool,
     /// Whether the member accepts connections although it is not ready yet. Status is then the only RPC that it serves.
@@ -221,6 +222,7 @@ impl Server {
                 scheduler: Scheduler::default(),
                 large_requests: LargeRequestQueue::default(),
                 held_input: HeldInput::default(),
+                worker_backlog: transport::workers::Backlog::default(),
                 release: Release::default(),
                 workers: Vec::new(),
                 read_jobs: ReadJobQueue::default(),
@@ -363,6 +365,7 @@ impl Server {
     pub fn turn(&mut self, now_ms: u64) -> Result<(), Corruption> {
         self.core.now_ms = now_ms;
         self.parse_held_input();
+        self.work_off_backlog();
         let core = &mut self.core;
         core.turn_ms.store(now_ms, Relaxed);
         // Before the node runs, so that it does not resend a write whose caller has gone.
@@ -484,6 +487,7 @@ impl Server {
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
+            && core.worker_backlog.is_empty()
             && core.workers.iter().all(Relay::is_flushed)
             && core.node.raft().transfer_target().is_none()
     }
@@ -499,6 +503,7 @@ impl Server {
         let core = &self.core;
         if core.needs_turn
             || !core.held_input.is_empty()
+            || !core.worker_backlog.is_empty()
             || core.watch.is_behind
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use super::fixture::Peer;
 use super::flood::{Flood, PUT, RANGE, get, put};
 use crate::node::Stopwatch;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -86,4 +87,46 @@ fn slow_input_ends_the_reading_of_sockets() {
     assert!((0..12).find(is_stopped).is_some());
     fixture.turn();
     assert!(fixture.server.wants_read(peers[0].id));
+}
+
+#[test]
+fn slow_input_from_an_io_worker_ends_the_turn_and_lets_others_pass() {
+    const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+    let mut fixture = slow_flood(0).fixture;
+    fixture.worker = Some(fixture.server.add_worker());
+    let [mut greedy, mut modest] = [(); 2].map(|()| fixture.connect());
+    // The server refuses these at once, so the scheduler never sees them.
+    let streams =
+        [(); 500].map(|()| greedy.call(&mut fixture, "/no.Such/Method", &StatusRequest {}));
+    let status = modest.call(&mut fixture, STATUS, &StatusRequest {});
+    let answered = |peer: &Peer| peer.answers.values().filter(|it| it.status.is_some()).count();
+    for _ in 0..3 {
+        fixture.turn();
+    }
+    [&mut greedy, &mut modest].into_iter().for_each(|it| it.take(&mut fixture));
+    assert_eq!(modest.status(status), (Some("0"), ""));
+    assert!(answered(&greedy) < 100, "{}", answered(&greedy));
+    assert!(!fixture.endpoint().wants_read(greedy.id) && fixture.endpoint().wants_read(modest.id));
+    assert_eq!(fixture.server.next_deadline(fixture.now_ms), fixture.now_ms);
+
+    (0..200).for_each(|_| fixture.turn());
+    greedy.take(&mut fixture);
+    assert_eq!(answered(&greedy), streams.len());
+    assert!(fixture.endpoint().wants_read(greedy.id));
+}
+
+#[test]
+fn server_takes_no_more_batches_while_too_much_input_waits() {
+    let mut fixture = slow_flood(0).fixture;
+    fixture.worker = Some(fixture.server.add_worker());
+    let mut peers = [(); 40].map(|()| fixture.connect());
+    for peer in &mut peers {
+        (0..1_000).for_each(|_| _ = peer.call(&mut fixture, "/no.Such/Method", &StatusRequest {}));
+    }
+    fixture.turn();
+    assert!(!fixture.server.wants_events());
+    assert!((0..20_000).any(|_| {
+        fixture.turn();
+        fixture.server.wants_events()
+    }));
 }

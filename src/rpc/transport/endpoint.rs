@@ -117,8 +117,14 @@ impl Server {
     pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.now_ms = now_ms;
         self.core.metrics.clock();
+        self.measure_input(|server| server.parse(id, input, now_ms));
+    }
+
+    /// Runs `handle`, and adds the time that exceeds its estimate to the cost of this turn's input.
+    #[inline]
+    pub(super) fn measure_input(&mut self, handle: impl FnOnce(&mut Server)) {
         let (before, lap) = (self.core.scheduler.received, self.core.node.start_lap());
-        self.parse(id, input, now_ms);
+        handle(self);
         self.core.scheduler.received += lap.excess(self.core.scheduler.received - before);
     }
 

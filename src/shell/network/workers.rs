@@ -98,6 +98,9 @@ impl IoWorkers {
     }
 
     pub fn receive(&self, server: &mut Server, now_ms: u64) {
+        if !server.wants_events() {
+            return;
+        }
         for (number, shared) in self.0.iter().enumerate() {
             for events in shared.events.take_all() {
                 server.receive_events(number, events, now_ms);

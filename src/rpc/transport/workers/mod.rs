@@ -2,7 +2,7 @@
 //! the server.
 //!
 //! ```text
-//!            worker.rs                                      server_side.rs, remote_connection.rs
+//!            worker.rs                                      server_side.rs, backlog.rs, remote_connection.rs
 //! sockets -- HTTP/2, validation, read jobs  --- events -->  calls, permissions, state
 //!                                           <- commands --
 //! ```
@@ -13,10 +13,12 @@
 //! Both sides are state machines. Batches must arrive in order, but may be delayed. Their size is bounded: a worker
 //! stops reading when its batch is full, and the server counts output as unsent until the worker reports it as sent.
 
+mod backlog;
 mod remote_connection;
 mod server_side;
 mod worker;
 
+pub(crate) use backlog::Backlog;
 pub(crate) use remote_connection::{Http2, Remote};
 pub(crate) use server_side::Relay;
 pub use worker::IoWorker;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use super::{IoWorker, Remote, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
+use super::{IoWorker, Remote, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents, backlog};
 use crate::rpc::metrics::Count;
 use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::transport::connection::Protocol;
@@ -64,13 +64,29 @@ impl Server {
         relay.read_jobs -= events.read_jobs_done;
         relay.aborts.update(|it| it - events.aborts_done);
         relay.flushed = relay.flushed.max(events.flushed);
-        for (worker_id, report) in events.list {
-            if let WorkerEvent::Connected(kind) = report {
-                self.connect_remote(worker, worker_id, kind);
-            // The ID is unknown if the server has closed the connection while these events were in flight.
-            } else if let Some(&id) = self.core.workers[worker].ids.get(&worker_id) {
-                self.receive_worker_event(id, report);
-            }
+        let (mut list, mut kept) = (events.list.into_iter(), Vec::new());
+        while list.len() > 0 {
+            let scheduler = &self.core.scheduler;
+            let is_turn_full = scheduler.received >= scheduler.budget.input(true);
+            self.measure_input(|server| {
+                for (worker_id, report) in list.by_ref().take(backlog::EVENTS_PER_STEP) {
+                    if let WorkerEvent::Connected(kind) = report {
+                        server.connect_remote(worker, worker_id, kind);
+                    // The ID is unknown if the server has closed the connection while these events were in flight.
+                    } else if let Some(&id) = server.core.workers[worker].ids.get(&worker_id) {
+                        if is_turn_full || server.core.worker_backlog.has(id) {
+                            // `relay` then pauses the connection if necessary.
+                            server.connections.touch(id);
+                            kept.push((id, report));
+                        } else {
+                            server.receive_worker_event(id, report);
+                        }
+                    }
+                }
+            });
+        }
+        if !kept.is_empty() {
+            self.core.worker_backlog.keep(kept, events.received_bytes);
         }
     }
 
@@ -86,7 +102,7 @@ impl Server {
         self.core.workers[worker].ids.insert(worker_id, connection.id);
     }
 
-    fn receive_worker_event(&mut self, id: ConnId, report: WorkerEvent) {
+    pub(super) fn receive_worker_event(&mut self, id: ConnId, report: WorkerEvent) {
         let now_ms = self.core.now_ms;
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(remote) = &mut connection.remote else { return };
@@ -154,7 +170,7 @@ impl Server {
         }
         let should_close = self.should_close(id);
         let connection = self.connections.get(id)?;
-        let wants_read = connection.wants_read();
+        let wants_read = connection.wants_read() && self.core.worker_backlog.takes_more_of(id);
         let remote = connection.remote.as_mut()?;
         let relay = &mut self.core.workers[remote.worker];
         if should_close {
@@ -175,7 +191,7 @@ impl Server {
         let relay = &mut self.core.workers[worker];
         relay.paused.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };
-            let stays = !connection.wants_read();
+            let stays = !connection.wants_read() || !self.core.worker_backlog.takes_more_of(*id);
             if let Some(remote) = connection.remote.as_mut().filter(|_| !stays) {
                 remote.is_paused = false;
                 remote.command(WorkerCommand::Read(true));
