@@ -130,3 +130,23 @@ fn server_takes_no_more_batches_while_too_much_input_waits() {
         fixture.server.wants_events()
     }));
 }
+
+#[test]
+fn reports_of_sent_output_do_not_pause_a_connection_beside_slow_input() {
+    let mut fixture = slow_flood(0).fixture;
+    fixture.worker = Some(fixture.server.add_worker());
+    let [mut greedy, mut watcher] = [(); 2].map(|()| fixture.connect());
+    let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    for _ in 0..200 {
+        let stream = watcher.open(&mut fixture, "/etcdserverpb.Watch/Watch", &[]);
+        watcher.message(&mut fixture, stream, &request, false);
+    }
+    (0..1_000).for_each(|_| fixture.turn());
+    (0..500).for_each(|_| _ = greedy.call(&mut fixture, "/no.Such/Method", &StatusRequest {}));
+    // The worker reports the response on each stream as sent.
+    watcher.take(&mut fixture);
+    assert_eq!(watcher.answers.values().filter(|it| !it.data.is_empty()).count(), 200);
+    fixture.turn();
+    assert!(!fixture.endpoint().wants_read(greedy.id) && fixture.endpoint().wants_read(watcher.id));
+}

@@ -7,8 +7,8 @@ use crate::h2::{IoVectors, encode_block};
 use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
-    PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest, WatchCancelRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    Compare, PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest, TxnRequest,
+    WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::rpc::{IoWorker, ListenerKind, SizedReads, limits};
 
@@ -88,6 +88,20 @@ fn indexed_headers_fill_the_batch_of_an_io_worker_by_their_decoded_size() {
         });
         assert!(requests.is_some_and(|it| batch.contains(&it)), "{requests:?}");
     }
+}
+
+#[test]
+fn transactions_fill_the_batch_of_an_io_worker_by_their_decoded_size() {
+    let mut fixture = Fixture::ready();
+    fixture.worker = Some(fixture.server.add_worker());
+    let mut peer = fixture.connect();
+    let compare = Compare { key: "k".into(), ..Default::default() };
+    let txn = TxnRequest { compare: vec![compare; 128], ..Default::default() };
+    let requests = (0..1_000).find(|_| {
+        peer.call(&mut fixture, "/etcdserverpb.KV/Txn", &txn);
+        !fixture.endpoint().wants_read(peer.id)
+    });
+    assert!(requests.is_some_and(|it| it < 30), "{requests:?}");
 }
 
 fn front(fixture: &mut Fixture) -> &mut IoWorker {

@@ -98,13 +98,14 @@ impl IoWorkers {
     }
 
     pub fn receive(&self, server: &mut Server, now_ms: u64) {
-        if !server.wants_events() {
-            return;
-        }
+        // This is asked once, so that the first workers cannot starve the others.
+        let wants_events = server.wants_events();
         for (number, shared) in self.0.iter().enumerate() {
-            for events in shared.events.take_all() {
+            for events in if wants_events { shared.events.take_all() } else { Vec::new() } {
                 server.receive_events(number, events, now_ms);
             }
+            let is_late = server.has_waiting_events();
+            shared.events.set_capacity(if is_late { 1 } else { MAILBOX_BATCHES_MAX });
         }
     }
 

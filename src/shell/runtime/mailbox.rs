@@ -1,6 +1,8 @@
 //! Non-blocking queues between threads. A thread drains its mailboxes in each event-loop iteration, and is woken by a
 //! [`Wakeup`].
 
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
@@ -33,7 +35,7 @@ impl Wakeup {
 /// A bounded queue from one thread to another.
 pub struct Mailbox<T> {
     items: Mutex<Vec<T>>,
-    capacity: usize,
+    capacity: AtomicUsize,
     sender: Wakeup,
     receiver: Wakeup,
 }
@@ -42,7 +44,7 @@ impl<T> Mailbox<T> {
     pub fn new(capacity: usize, sender: &Wakeup, receiver: &Wakeup) -> Mailbox<T> {
         Mailbox {
             items: Mutex::default(),
-            capacity,
+            capacity: capacity.into(),
             sender: sender.clone(),
             receiver: receiver.clone(),
         }
@@ -51,8 +53,8 @@ impl<T> Mailbox<T> {
     /// Sends one item if the queue has space. The closure `take` produces the item, or `None` if there is nothing to
     /// send. If the queue is full, `take` is not called, and the sending thread is woken when there is space again.
     pub fn send_with(&self, take: impl FnOnce() -> Option<T>) {
-        // There is only one sender, so the space cannot vanish between the two locks.
-        let has_room = lock(&self.items).len() < self.capacity;
+        // There is only one sender, so no other item is added between the two locks.
+        let has_room = lock(&self.items).len() < self.capacity.load(SeqCst);
         if has_room && let Some(item) = take() {
             lock(&self.items).push(item);
             self.receiver.ring();
@@ -62,10 +64,17 @@ impl<T> Mailbox<T> {
     pub fn take_all(&self) -> Vec<T> {
         let items = std::mem::take(&mut *lock(&self.items));
         // Only a full mailbox can have turned the sender away.
-        if items.len() == self.capacity {
+        if items.len() >= self.capacity.load(SeqCst) {
             self.sender.ring();
         }
         items
+    }
+
+    /// Changes the capacity. Only the receiver may call this.
+    pub fn set_capacity(&self, capacity: usize) {
+        if self.capacity.swap(capacity, SeqCst) < capacity {
+            self.sender.ring();
+        }
     }
 }
 
@@ -91,5 +100,12 @@ mod tests {
         mailbox.send_with(|| numbers.next());
         assert_eq!(mailbox.take_all(), [2]);
         assert!(!is_rung(&sender));
+
+        (0..2).for_each(|_| mailbox.send_with(|| numbers.next()));
+        mailbox.set_capacity(1);
+        assert!(mailbox.take_all() == [3, 4] && is_rung(&sender));
+        (0..2).for_each(|_| mailbox.send_with(|| numbers.next()));
+        mailbox.set_capacity(2);
+        assert!(is_rung(&sender) && mailbox.take_all() == [5]);
     }
 }

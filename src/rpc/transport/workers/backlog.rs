@@ -1,33 +1,35 @@
 //! Spreads the events of I/O workers over turns.
 //!
 //! A worker only estimates what its batch will cost the main thread. So the main thread measures that, and keeps the events that exceed
-//! the input of a turn. The connections then take turns, and one with many waiting events is not read.
+//! the input of a turn. Their clients then get fair shares, and a connection with many waiting events is not read.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
 use super::WorkerEvent;
 use crate::h2::Event;
-use crate::rpc::transport::backpressure::share::{Share, Total};
+use crate::rpc::scheduler::fair_queue::{FairQueue, Tier, User};
 use crate::rpc::{ConnId, Server, limits};
 
 /// The clock is read once for this many events. A connection's turn in the backlog is as long.
 pub(super) const EVENTS_PER_STEP: usize = 8;
 
+/// The least cost of handling an event.
+const EVENT_COST: u64 = 200;
+
 /// A connection with more waiting events is not read.
 const CONNECTION_EVENTS_MAX: usize = 64;
 
 /// Beyond this much memory, further batches stay with their workers.
-const BYTES_MAX: usize = 16 << 20;
+const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(crate) struct Backlog {
-    /// Each event keeps the memory of its whole batch, because it may refer to any input buffer.
-    queues: FxHashMap<ConnId, VecDeque<(WorkerEvent, Rc<Share>)>>,
-    order: VecDeque<ConnId>,
-    memory: Total,
+    /// The events of each connection, with their memory.
+    queues: FxHashMap<ConnId, VecDeque<(WorkerEvent, usize)>>,
+    order: FairQueue<ConnId>,
+    bytes: usize,
 }
 
 /// The memory of an event, without the input that the worker has counted for its batch.
@@ -38,6 +40,7 @@ fn memory_bytes(event: &WorkerEvent) -> usize {
             bytes if bytes > 8 << 10 => bytes,
             _ => head.fields().count() * 64,
         },
+        WorkerEvent::Request { decoded, .. } => decoded.parts_bytes(),
         WorkerEvent::Bytes(input) => input.len(),
         _ => 0,
     }
@@ -45,7 +48,7 @@ fn memory_bytes(event: &WorkerEvent) -> usize {
 
 impl Backlog {
     pub fn is_empty(&self) -> bool {
-        self.order.is_empty()
+        self.queues.is_empty()
     }
 
     /// Whether a new event of this connection must wait behind earlier ones.
@@ -59,17 +62,17 @@ impl Backlog {
         self.is_empty() || self.queues.get(&id).is_none_or(|it| it.len() <= CONNECTION_EVENTS_MAX)
     }
 
-    /// Keeps the `events` of a batch that had `input_bytes`.
-    pub(super) fn keep(&mut self, events: Vec<(ConnId, WorkerEvent)>, input_bytes: usize) {
-        let mut memory = self.memory.share();
-        memory.set(input_bytes + events.iter().map(|(_, it)| memory_bytes(it)).sum::<usize>());
-        let memory = Rc::new(memory);
-        for (id, event) in events {
+    /// Keeps the `events` of a batch that had `input_bytes`. They share those, because they refer to the input buffers.
+    pub(super) fn keep(&mut self, events: Vec<(User, ConnId, WorkerEvent)>, input_bytes: usize) {
+        let share = input_bytes / events.len();
+        for (user, id, event) in events {
             let queue = self.queues.entry(id).or_insert_with(|| {
-                self.order.push_back(id);
+                self.order.push(user, id, Tier::default());
                 VecDeque::new()
             });
-            queue.push_back((event, memory.clone()));
+            let bytes = share + memory_bytes(&event);
+            self.bytes += bytes;
+            queue.push_back((event, bytes));
         }
     }
 }
@@ -77,26 +80,40 @@ impl Backlog {
 impl Server {
     /// Whether the driver should pass on further batches of the I/O workers.
     pub(crate) fn wants_events(&self) -> bool {
-        self.core.worker_backlog.memory.bytes() <= BYTES_MAX
+        self.core.worker_backlog.bytes <= BYTES_MAX
+    }
+
+    /// Whether events of the I/O workers wait. A long queue of batches would then delay modest clients.
+    pub(crate) fn has_waiting_events(&self) -> bool {
+        !self.core.worker_backlog.is_empty()
     }
 
     /// Handles waiting events for one turn.
     pub(in crate::rpc) fn work_off_backlog(&mut self) {
+        if !self.has_waiting_events() {
+            return;
+        }
         let end = self.core.scheduler.received + limits::TURN_COST;
         while self.core.scheduler.received < end
-            && let Some(id) = self.core.worker_backlog.order.pop_front()
+            && let Some((user, id)) = self.core.worker_backlog.order.pop()
         {
+            let before = self.core.scheduler.received;
             let mut queue = self.core.worker_backlog.queues.remove(&id).expect("it has events");
             self.measure_input(|server| {
-                for (event, _) in queue.drain(..queue.len().min(EVENTS_PER_STEP)) {
+                for (event, bytes) in queue.drain(..queue.len().min(EVENTS_PER_STEP)) {
+                    server.core.worker_backlog.bytes -= bytes;
+                    server.core.scheduler.received += EVENT_COST;
+                    // This ignores the events of a closed connection.
                     server.receive_worker_event(id, event);
                 }
             });
-            // The events of a closed connection are dropped.
-            if !queue.is_empty() && self.connections.touch(id).is_some() {
-                self.core.worker_backlog.queues.insert(id, queue);
-                self.core.worker_backlog.order.push_back(id);
+            let backlog = &mut self.core.worker_backlog;
+            backlog.order.charge(user, id, self.core.scheduler.received - before);
+            if !queue.is_empty() {
+                backlog.queues.insert(id, queue);
+                backlog.order.push(user, id, Tier::default());
             }
         }
+        self.core.worker_backlog.order.forget_idle();
     }
 }

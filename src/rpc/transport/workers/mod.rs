@@ -79,6 +79,14 @@ enum WorkerEvent {
     Closed,
 }
 
+impl WorkerEvent {
+    /// Whether the event only updates a count of memory. It may then pass the connection's input.
+    fn is_accounting(&self) -> bool {
+        use WorkerEvent::{Pinned, Sent, State, StreamSent};
+        matches!(self, Sent(_) | Pinned(_) | State(_) | StreamSent(..))
+    }
+}
+
 /// A batch of commands from the main thread to an I/O worker thread.
 #[derive(Default)]
 pub struct WorkerCommands {

@@ -74,10 +74,12 @@ impl Server {
                         server.connect_remote(worker, worker_id, kind);
                     // The ID is unknown if the server has closed the connection while these events were in flight.
                     } else if let Some(&id) = server.core.workers[worker].ids.get(&worker_id) {
-                        if is_turn_full || server.core.worker_backlog.has(id) {
-                            // `relay` then pauses the connection if necessary.
-                            server.connections.touch(id);
-                            kept.push((id, report));
+                        if (is_turn_full || server.core.worker_backlog.has(id))
+                            && !report.is_accounting()
+                            // `relay` pauses a touched connection if necessary.
+                            && let Some(connection) = server.connections.touch(id)
+                        {
+                            kept.push((connection.client.share(), id, report));
                         } else {
                             server.receive_worker_event(id, report);
                         }

@@ -420,7 +420,11 @@ impl Endpoint for IoWorker {
                 connection.new_calls += usize::from(self.is_crowded);
                 self.outbox.input_bytes += weight(head);
             }
-            self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
+            let event = event_for_server(event, h2, self.txn_ops_max);
+            if let WorkerEvent::Request { decoded, .. } = &event {
+                self.outbox.input_bytes += decoded.parts_bytes();
+            }
+            self.outbox.push(id, event);
         }
         connection.report_state(id, &mut self.outbox);
         // The server's own pause would come several reads too late.
