@@ -93,7 +93,17 @@ pub(crate) fn in_reading_order<T>(
     let count = sockets.len() as u64;
     let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
     let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
-    sockets.sort_by_key(|(_, last, _)| last.at_us + pass_us.min(last.took_us * count));
+    let end_us = |last: &LastRead| last.at_us + pass_us.min(last.took_us * count);
+    sockets.sort_by_key(|(_, last, _)| end_us(last));
+    // A turn may read only one socket. So a client that has just been read goes after the others, however long its sockets have waited.
+    let mut latest_us = FxHashMap::<_, u64>::default();
+    for (_, last, _) in &sockets {
+        let latest_us = latest_us.entry((last.client, last.kind())).or_default();
+        *latest_us = last.at_us.max(*latest_us);
+    }
+    sockets.sort_by_cached_key(|(_, last, _)| {
+        end_us(last).max(latest_us[&(last.client, last.kind())])
+    });
     take_turns(&mut sockets, |last| (last.client, last.kind()));
     take_turns(&mut sockets, LastRead::kind);
     let mut waiting = [0; KINDS];
@@ -145,6 +155,20 @@ mod tests {
         let waits = longest_waits(&[&[(1, 500); 500][..], &[(2, 500), (1, 5)]].concat());
         assert_eq!(waits[500], 1);
         assert!(waits[501] <= 5 && waits.iter().all(|it| *it < 50), "{waits:?}");
+    }
+
+    #[test]
+    fn clients_take_turns_although_each_turn_reads_only_one_socket() {
+        // An I/O worker does not see how long the main thread needs for a read.
+        let read = |client, at_us| LastRead { client, at_us, bytes: 9, ..LastRead::default() };
+        let mut reads = Vec::from_iter((0..500).map(|at| read(u64::from(at == 499), at)));
+        let clients = Vec::from_iter((500..506).map(|turn| {
+            let sockets = reads.iter().copied().zip(0..).collect();
+            let (last, at): (_, usize) = in_reading_order(sockets, turn).next().unwrap();
+            reads[at].at_us = turn;
+            last.client
+        }));
+        assert_eq!(clients, [0, 1, 0, 1, 0, 1]);
     }
 
     #[test]
