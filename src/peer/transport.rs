@@ -359,7 +359,9 @@ impl Transport {
         // Buffers only grow when bytes arrive, so this is the one place to check the budget.
         let Err(error) = received else {
             let partial = budget::receiving(node, &self.links, &self.accepted);
-            if partial.iter().any(|it| it.end == end && it.sender == budget::Sender::Leader) {
+            let has_leader = node.raft().leader().is_some();
+            let source = if has_leader { budget::Sender::Leader } else { budget::Sender::Member };
+            if partial.iter().any(|it| it.end == end && it.sender == source) {
                 node.note_partial_message();
             }
             return self.enforce_budget(node, partial, now_us);

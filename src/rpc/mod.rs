@@ -271,7 +271,8 @@ impl Server {
     /// committed an entry in its term, and the member has the entries that it has missed.
     ///
     /// Serializable reads and status requests need no leader. So a member with existing data also becomes ready in two
-    /// other cases: it cannot reach a quorum, or it has not heard from a leader for three election timeouts.
+    /// other cases: it cannot reach a quorum, or it has not heard from a leader for three election timeouts. Neither
+    /// counts while entries arrive.
     pub fn is_ready(&self) -> bool {
         let node = &self.core.node;
         let applied = node.applier.applied_index();
@@ -281,7 +282,7 @@ impl Server {
             node.has_store() && applied > FOUNDING_INDEX && applied >= node.raft().commit_index().0;
         let is_alone = node.raft().leader().is_none() && node.lacks_majority();
         (node.is_ready() && !node.is_rejoining())
-            || (has_state && (is_alone || node.is_leaderless()))
+            || (has_state && (is_alone || node.is_leaderless()) && !node.is_fetching())
     }
 
     /// Sets whether the member accepts clients although it is not ready yet. In that mode, it only reports its status

@@ -28,7 +28,7 @@ pub(in crate::node) struct Rejoining {
     first_leader_ms: Option<u64>,
     /// Whether the last append was dropped, for example because the disk is full.
     drops_appends: bool,
-    /// Since when this member has been rejoining with a leader that has sent data.
+    /// Since when [`Node::is_fetching`] has held.
     since_ms: Option<u64>,
 }
 
@@ -54,7 +54,12 @@ impl Node {
         !is_done && !self.raft.is_leader() && !is_stalled
     }
 
-    /// Whether this member is still rejoining an election timeout after a leader has begun to send data. Other members then serve clients better.
+    /// Whether this member is rejoining, and has received data. It may know no leader, because etcd's heartbeats wait behind appends.
+    pub(crate) fn is_fetching(&self) -> bool {
+        self.cluster.rejoining.received_ms.is_some() && self.is_rejoining()
+    }
+
+    /// Whether this member has been fetching for an election timeout. Other members then serve clients better.
     pub(crate) fn is_far_behind(&self) -> bool {
         let since_ms = self.cluster.rejoining.since_ms;
         since_ms.is_some_and(|since_ms| since_ms + self.options.election_ms <= self.now_ms)
@@ -72,12 +77,8 @@ impl Node {
         if has_leader {
             self.cluster.rejoining.first_leader_ms.get_or_insert(now_ms);
         }
-        // A mere change of the leader does not interrupt the period.
-        if !self.is_rejoining() || (!has_leader && self.is_leaderless()) {
-            self.cluster.rejoining.since_ms = None;
-        } else if has_leader && self.cluster.rejoining.received_ms.is_some() {
-            self.cluster.rejoining.since_ms.get_or_insert(now_ms);
-        }
+        let since_ms = self.cluster.rejoining.since_ms.unwrap_or(now_ms);
+        self.cluster.rejoining.since_ms = self.is_fetching().then_some(since_ms);
         if self.cluster.rejoining.read.is_none() && has_leader && self.has_store() {
             let read = self.read();
             // The round trip may be longer than the usual timeout.
@@ -105,7 +106,7 @@ impl Node {
         self.cluster.rejoining.received_ms = Some(self.now_ms);
     }
 
-    /// Notes that a part of a large message has arrived from the leader.
+    /// Notes that a part of a large message has arrived from a member that may be the leader.
     pub(crate) fn note_partial_message(&mut self) {
         if !self.cluster.rejoining.drops_appends {
             self.cluster.rejoining.received_ms = Some(self.now_ms);

@@ -142,14 +142,23 @@ fn member_is_rejoining_while_a_large_append_arrives_slowly() {
 
     let mut transport = Transport::new(Identity { cluster, member: to });
     let end = transport.accept(net.node(follower).now_ms * 1000).unwrap();
-    for part in stream.chunks(50_000).take(40) {
+    for (step, part) in stream.chunks(40_000).take(50).enumerate() {
         let node = net.node(follower);
         let now_ms = node.now_ms;
-        node.receive(leader, message(Body::Heartbeat { commit: LogIndex(0), round: 0 }), now_ms);
+        // The member then loses its leader, as when the heartbeats of etcd wait behind the append.
+        if step < 24 {
+            node.receive(
+                leader,
+                message(Body::Heartbeat { commit: LogIndex(0), round: 0 }),
+                now_ms,
+            );
+        }
         transport.receive(node, end, part.to_vec().into(), None, now_ms * 1000, now_ms);
         net.run(500);
         assert!(net.node(follower).is_rejoining());
+        assert!(step < 4 || net.node(follower).is_far_behind(), "{step}");
     }
+    assert!(net.node(follower).is_leaderless());
 }
 
 #[test]

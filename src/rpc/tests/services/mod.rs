@@ -108,6 +108,21 @@ fn member_restarted_without_quorum_serves_serializable_reads() {
 }
 
 #[test]
+fn restarted_member_without_a_leader_is_not_ready_while_entries_arrive() {
+    let (mut net, follower) = follower();
+    run(&mut net, 300);
+    (0..3).for_each(|index| net.stop(index, if index == follower { 100 } else { 1_000_000 }));
+    run(&mut net, 200);
+    for _ in 0..4 {
+        net.machines[follower].fixture.server.node_mut().note_partial_message();
+        run(&mut net, 4_000);
+        assert!(!net.machines[follower].fixture.server.is_ready());
+    }
+    run(&mut net, 7_000);
+    assert!(net.machines[follower].fixture.server.is_ready());
+}
+
+#[test]
 fn member_that_cannot_reach_a_quorum_is_ready_without_a_leader() {
     let (mut net, follower) = follower();
     run(&mut net, 300);
