@@ -107,7 +107,7 @@ impl Sample {
         archive::unpack(&self.archive(release), home.path()).expect("a packed directory");
         let expected = fs::read_to_string(self.contents(release)).expect("its contents");
         let Opened { mut cluster, _claim, _closed_port } = self.open(home.path());
-        start(&mut cluster);
+        start_and_catch_up(&mut cluster);
         block_on(async {
             compare(&cluster, &expected).await;
             let admin = log_in(&cluster, 0).await;
@@ -124,7 +124,7 @@ impl Sample {
             assert!(received_snapshot, "the member that was away caught up by the log alone");
         }
         stop(&mut cluster);
-        start(&mut cluster);
+        start_and_catch_up(&mut cluster);
         block_on(async {
             compare(&cluster, &expected).await;
             let revision = log_in(&cluster, 0).await.revision().await;
@@ -179,6 +179,16 @@ impl Sample {
 fn start(cluster: &mut Cluster) {
     (0..cluster.members.len()).for_each(|at| cluster.launch(at));
     (0..cluster.members.len()).for_each(|at| cluster.wait_ready(at));
+}
+
+/// Starts all members, and waits until each can make a linearizable read. A member that was ready without a leader refuses calls
+/// again while it catches up.
+fn start_and_catch_up(cluster: &mut Cluster) {
+    start(cluster);
+    for member in &cluster.members {
+        let page = || crate::busy_join::get(member.client, "/readyz");
+        crate::eventually("a read", || page().filter(|it| it.ends_with("ok\n")));
+    }
 }
 
 /// Stops all running members at the same time, so that none waits for a quorum.
