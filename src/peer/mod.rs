@@ -36,7 +36,7 @@
 
 mod budget;
 mod claims;
-pub(crate) mod codec;
+mod codec;
 mod compat;
 pub mod etcd;
 mod frame;

@@ -5,9 +5,7 @@ use super::disasters::checkpoint;
 use super::slow_link::SlowLink;
 use super::*;
 use crate::membership::{Change, Member};
-use crate::node::Class;
 use crate::node::message::SnapshotMessage;
-use crate::peer::{Hello, Identity, Transport};
 use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId};
 
 /// A three-member cluster with a few megabytes of data.
@@ -130,30 +128,15 @@ fn member_is_rejoining_while_a_large_append_arrives_slowly() {
     net.start(follower);
     net.isolate(follower);
     let (to, term) = (NodeId(follower), net.node(leader.0).raft().term());
-    let message = |body| PeerMessage::Raft(Message { from: leader, to, term, body });
-    let data = vec![0; 2 << 20].into();
-    let entry = Entry { index: LogIndex(1_001), term, kind: EntryKind::Normal, data };
-    let prev = LogPosition { index: LogIndex(1_000), term };
-    let cluster = net.node(follower).applier.cluster.id;
-    let mut stream = Vec::new();
-    Hello { version: 1, cluster, from: leader, to, lane: Class::Data }.encode(&mut stream);
-    let append = message(Body::Append { prev, commit: prev.index, entries: vec![entry] });
-    crate::peer::codec::encode(&append, 1, &mut stream);
-
-    let mut transport = Transport::new(Identity { cluster, member: to });
-    let end = transport.accept(net.node(follower).now_ms * 1000).unwrap();
-    for (step, part) in stream.chunks(40_000).take(50).enumerate() {
+    let body = Body::Heartbeat { commit: LogIndex(0), round: 0 };
+    let heartbeat = PeerMessage::Raft(Message { from: leader, to, term, body });
+    for step in 0..50 {
         let node = net.node(follower);
-        let now_ms = node.now_ms;
-        // The member then loses its leader, as when the heartbeats of etcd wait behind the append.
+        // The heartbeats end after 12 s, as when those of etcd wait behind the append.
         if step < 24 {
-            node.receive(
-                leader,
-                message(Body::Heartbeat { commit: LogIndex(0), round: 0 }),
-                now_ms,
-            );
+            node.receive(leader, heartbeat.clone(), node.now_ms);
         }
-        transport.receive(node, end, part.to_vec().into(), None, now_ms * 1000, now_ms);
+        node.note_partial_message();
         net.run(500);
         assert!(net.node(follower).is_rejoining());
         assert!(step < 4 || net.node(follower).is_far_behind(), "{step}");
