@@ -49,8 +49,10 @@ impl Node {
         let Rejoining { is_done, received_ms, first_leader_ms, .. } = self.cluster.rejoining;
         let progress_ms =
             received_ms.max(first_leader_ms).unwrap_or(0).max(self.background.last_load_ms);
+        // A snapshot cannot be installed without a leader.
+        let awaits_snapshot = self.arriving().is_some() && self.raft.leader().is_some();
         let is_stalled = self.now_ms >= progress_ms + STALLED_ELECTIONS * self.options.election_ms
-            && self.arriving().is_none();
+            && !awaits_snapshot;
         !is_done && !self.raft.is_leader() && !is_stalled
     }
 

@@ -6,7 +6,7 @@ use super::slow_link::SlowLink;
 use super::*;
 use crate::membership::{Change, Member};
 use crate::node::message::SnapshotMessage;
-use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId};
+use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, Term};
 
 /// A three-member cluster with a few megabytes of data.
 fn loaded() -> Net {
@@ -171,6 +171,30 @@ fn member_without_space_for_a_snapshot_serves_what_it_has() {
         net.step();
         assert!(!net.node(follower).is_rejoining());
     }
+}
+
+#[test]
+fn member_whose_complete_snapshot_waits_for_a_leader_serves_what_it_has() {
+    let mut net = loaded();
+    net.members.iter_mut().for_each(|fixture| fixture.reads_log = false);
+    let (leader, follower) = (net.leader(), net.follower());
+    net.stop(follower);
+    net.write_on(leader, 2_000, 5);
+    net.log_bytes(leader);
+    net.start(follower);
+    net.until("a complete snapshot", |net| {
+        net.node(follower).arriving().is_some_and(|it| it.received == it.length)
+    });
+    net.isolate(follower);
+    // A later term makes the member forget its leader before the snapshot is durable.
+    let node = net.node(follower);
+    let (from, to, term) = (NodeId(leader), NodeId(follower), Term(node.raft().term().0 + 1));
+    let body = Body::HeartbeatResponse { round: 0 };
+    node.receive(from, PeerMessage::Raft(Message { from, to, term, body }), node.now_ms);
+    net.run(5_000);
+    assert!(net.node(follower).is_rejoining());
+    net.run(6_000);
+    assert!(net.node(follower).arriving().is_some() && !net.node(follower).is_rejoining());
 }
 
 #[test]
