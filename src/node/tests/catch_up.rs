@@ -145,6 +145,28 @@ fn member_is_rejoining_while_a_large_append_arrives_slowly() {
 }
 
 #[test]
+fn member_that_drops_the_appends_that_arrive_serves_what_it_has() {
+    let mut net = loaded();
+    let (leader, follower) = (NodeId(net.leader()), net.follower());
+    let term = net.node(leader.0).raft().term();
+    let prev = LogPosition { index: LogIndex(1_000), term };
+    let undecodable = vec![0xff; 3].into();
+    let entry = Entry { index: LogIndex(1_001), term, kind: EntryKind::Normal, data: undecodable };
+    let body = Body::Append { prev, commit: prev.index, entries: vec![entry] };
+    let append = PeerMessage::Raft(Message { from: leader, to: NodeId(follower), term, body });
+    net.stop(follower);
+    net.start(follower);
+    net.isolate(follower);
+    for _ in 0..3 {
+        let node = net.node(follower);
+        node.note_partial_message();
+        node.receive(leader, append.clone(), node.now_ms);
+        net.run(4_000);
+    }
+    assert!(!net.node(follower).is_rejoining());
+}
+
+#[test]
 fn member_rejoins_although_its_round_trip_exceeds_an_election_timeout() {
     let mut net = loaded();
     let (leader, follower) = (net.leader(), net.follower());

@@ -4,7 +4,7 @@ use super::fixture::{Fixture, Peer, frame};
 use super::trio::Trio;
 use crate::h2::{ErrorCode, encode_block};
 use crate::proto::etcdserverpb::{
-    PutRequest, PutResponse, RangeRequest, StatusRequest, StatusResponse,
+    AuthenticateRequest, PutRequest, PutResponse, RangeRequest, StatusRequest, StatusResponse,
 };
 
 const HOW_FAR: &str = "catching up with the other members: entry ";
@@ -68,6 +68,9 @@ fn restarted_member_that_turns_out_to_be_far_behind_sends_its_clients_elsewhere(
         ["Watch/Watch", "Lease/LeaseKeepAlive", "KV/Range", "KV/Put"]
             .map(|path| trio.open(follower, path, ""));
     let unsent = trio.open(follower, "KV/Put", "");
+    let login = trio.open(follower, "Auth/Authenticate", "");
+    let root = AuthenticateRequest { name: "root".into(), password: "secret".into() };
+    trio.send(follower, login, &root, true);
     trio.send(follower, read, &range, true);
     trio.send(follower, write, &put, true);
     trio.pass(1_500);
@@ -75,7 +78,7 @@ fn restarted_member_that_turns_out_to_be_far_behind_sends_its_clients_elsewhere(
         let message = "ringd: this member is catching up with the others";
         assert_eq!(trio.clients[follower].status(stream), (Some("14"), message));
     }
-    for stream in [read, unsent] {
+    for stream in [read, login, unsent] {
         let reset = trio.clients[follower].answers[&stream].reset;
         assert_eq!(reset, Some(ErrorCode::REFUSED_STREAM.0));
     }
