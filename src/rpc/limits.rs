@@ -215,6 +215,15 @@ pub const BACKLOGS_MAX: usize = 16;
 /// milliseconds.
 pub const REPORTED_BYTES_MAX: usize = 256 << 10;
 
+/// The main thread reads the clock once for this many events of I/O workers. A connection's turn in their backlog is as long.
+pub const BACKLOG_STEP_EVENTS: usize = 8;
+/// The least cost of handling such an event.
+pub const WORKER_EVENT_COST: u64 = 200;
+/// A connection with more events in the backlog is not read.
+pub const CONNECTION_BACKLOG_EVENTS_MAX: usize = 64;
+/// While the backlog takes more memory than this, further batches stay with their workers.
+pub const BACKLOG_BYTES_MAX: usize = 4 << 20;
+
 /// Reporting threshold of an I/O worker thread: once it has written this many more bytes to a connection, it tells the
 /// main thread. The budget leaves out this much of each connection's output, so it is within the estimate for a connection.
 pub const UNREPORTED_BYTES_MAX: usize = 4 << 10;

@@ -12,18 +12,6 @@ use crate::h2::Event;
 use crate::rpc::scheduler::fair_queue::{FairQueue, Tier, User};
 use crate::rpc::{ConnId, Server, limits};
 
-/// The clock is read once for this many events. A connection's turn in the backlog is as long.
-pub(super) const EVENTS_PER_STEP: usize = 8;
-
-/// The least cost of handling an event.
-const EVENT_COST: u64 = 200;
-
-/// A connection with more waiting events is not read.
-const CONNECTION_EVENTS_MAX: usize = 64;
-
-/// Beyond this much memory, further batches stay with their workers.
-const BYTES_MAX: usize = 4 << 20;
-
 #[derive(Default)]
 pub(crate) struct Backlog {
     /// The events of each connection, with their memory.
@@ -59,7 +47,11 @@ impl Backlog {
 
     #[inline]
     pub(super) fn takes_more_of(&self, id: ConnId) -> bool {
-        self.is_empty() || self.queues.get(&id).is_none_or(|it| it.len() <= CONNECTION_EVENTS_MAX)
+        self.is_empty()
+            || self
+                .queues
+                .get(&id)
+                .is_none_or(|it| it.len() <= limits::CONNECTION_BACKLOG_EVENTS_MAX)
     }
 
     /// Keeps the `events` of a batch that had `input_bytes`. They share those, because they refer to the input buffers.
@@ -80,7 +72,7 @@ impl Backlog {
 impl Server {
     /// Whether the driver should pass on further batches of the I/O workers.
     pub(crate) fn wants_events(&self) -> bool {
-        self.core.worker_backlog.bytes <= BYTES_MAX
+        self.core.worker_backlog.bytes <= limits::BACKLOG_BYTES_MAX
     }
 
     /// Whether events of the I/O workers wait. A long queue of batches would then delay modest clients.
@@ -100,9 +92,9 @@ impl Server {
             let before = self.core.scheduler.received;
             let mut queue = self.core.worker_backlog.queues.remove(&id).expect("it has events");
             self.measure_input(|server| {
-                for (event, bytes) in queue.drain(..queue.len().min(EVENTS_PER_STEP)) {
+                for (event, bytes) in queue.drain(..queue.len().min(limits::BACKLOG_STEP_EVENTS)) {
                     server.core.worker_backlog.bytes -= bytes;
-                    server.core.scheduler.received += EVENT_COST;
+                    server.core.scheduler.received += limits::WORKER_EVENT_COST;
                     // This ignores the events of a closed connection.
                     server.receive_worker_event(id, event);
                 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use super::{IoWorker, Remote, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents, backlog};
+use super::{IoWorker, Remote, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::rpc::metrics::Count;
 use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::transport::connection::Protocol;
@@ -69,7 +69,7 @@ impl Server {
             let scheduler = &self.core.scheduler;
             let is_turn_full = scheduler.received >= scheduler.budget.input(true);
             self.measure_input(|server| {
-                for (worker_id, report) in list.by_ref().take(backlog::EVENTS_PER_STEP) {
+                for (worker_id, report) in list.by_ref().take(limits::BACKLOG_STEP_EVENTS) {
                     if let WorkerEvent::Connected(kind) = report {
                         server.connect_remote(worker, worker_id, kind);
                     // The ID is unknown if the server has closed the connection while these events were in flight.
