@@ -42,8 +42,7 @@ impl Writer {
     }
 
     fn on(address: &str, fixture: &mut Fixture, count: usize, request: &PutRequest) -> Writer {
-        let mut peer = fixture.connect();
-        fixture.endpoint().addressed(peer.id, address);
+        let mut peer = fixture.connect_from(address);
         peer.send(fixture, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
         let message = request.encode_to_vec();
         let data = Bytes::from([&grpc::encode_prefix(message.len())[..], &message].concat());

@@ -297,6 +297,12 @@ impl Fixture {
         }
     }
 
+    pub fn connect_from(&mut self, address: &str) -> Peer {
+        let peer = self.connect();
+        self.endpoint().addressed(peer.id, address);
+        peer
+    }
+
     pub fn connect(&mut self) -> Peer {
         let now_ms = self.now_ms;
         let id = self.endpoint().connect(ListenerKind::Client, now_ms).unwrap();

@@ -1,5 +1,7 @@
 //! A server with an I/O worker: which thread does which work, and the limits on the queues between them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::fixture::{Fixture, Peer, frame};
@@ -102,6 +104,32 @@ fn transactions_fill_the_batch_of_an_io_worker_by_their_decoded_size() {
         !fixture.endpoint().wants_read(peer.id)
     });
     assert!(requests.is_some_and(|it| it < 30), "{requests:?}");
+}
+
+#[test]
+fn input_counts_for_the_last_user_of_its_connection_or_else_its_certificate_or_host() {
+    for has_worker in [false, true] {
+        let mut fixture = Fixture::ready();
+        fixture.server.keep_statistics();
+        let token = fixture.secure();
+        fixture.worker = has_worker.then(|| fixture.server.add_worker());
+        let mut peers = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1", "10.0.0.1:3", "10.0.0.1:4"]
+            .map(|address| fixture.connect_from(address));
+        fixture.endpoint().secured(peers[3].id, Some("name"));
+        for fields in [&[(&b"token"[..], token.as_bytes())][..], &[]] {
+            let stream = peers[4].open(&mut fixture, RANGE, fields);
+            peers[4].message(&mut fixture, stream, &all(), true);
+            fixture.settle();
+        }
+        let sources = peers.each_ref().map(|peer| match &mut fixture.worker {
+            Some(worker) => worker.source(peer.id).unwrap(),
+            None => fixture.server.source(peer.id).unwrap(),
+        });
+        assert_eq!(sources[0], sources[1]);
+        assert_eq!(BTreeSet::from(sources).len(), 4);
+        let at_server = Vec::from_iter(fixture.server.connections.iter().map(|it| it.source()));
+        assert!(sources.iter().all(|source| at_server.contains(source)));
+    }
 }
 
 fn front(fixture: &mut Fixture) -> &mut IoWorker {

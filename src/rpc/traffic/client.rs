@@ -34,8 +34,7 @@ impl Client {
     pub fn new(user: Rc<str>, certificate: Rc<str>, address: Rc<str>) -> Rc<Client> {
         let mut origin = Fields::default();
         origin.text("certificate", &*certificate).text("address", &*address);
-        let (user_hash, hash) =
-            (hash_of_user(&user), HASHER.hash_one((&user, &certificate, host_of(&address))));
+        let (user_hash, hash) = (hash_of_user(&user), hash_of(&user, &certificate, &address));
         Rc::new(Client { user, certificate, address, origin: Arc::new(origin), user_hash, hash })
     }
 
@@ -46,6 +45,11 @@ impl Client {
             (true, false) => hash_of_user(&self.certificate),
             (true, true) => self.hash,
         }
+    }
+
+    /// The share of a connection from `address` that has named no user and no certificate.
+    pub fn share_of_host(address: &str) -> u64 {
+        hash_of("", "", address)
     }
 
     pub fn host(&self) -> &str {
@@ -66,6 +70,10 @@ impl Client {
 
 pub fn hash_of_user(user: &str) -> u64 {
     HASHER.hash_one(user)
+}
+
+fn hash_of(user: &str, certificate: &str, address: &str) -> u64 {
+    HASHER.hash_one((user, certificate, host_of(address)))
 }
 
 fn host_of(address: &str) -> &str {
@@ -106,6 +114,25 @@ impl Core {
         let Client { user: former, certificate, address, .. } = &*connection.client;
         if **former != *user {
             connection.client = Client::new(user.into(), certificate.clone(), address.clone());
+            connection.note_user();
+        }
+    }
+}
+
+impl Connection {
+    /// The share that pays for this connection's input. Input has no token yet, so that is the last user that it has named.
+    #[inline]
+    pub(in crate::rpc) fn source(&self) -> u64 {
+        self.last_user.unwrap_or_else(|| self.client.share())
+    }
+
+    fn note_user(&mut self) {
+        let user = self.client.user_hash;
+        if !self.client.user.is_empty()
+            && self.last_user.replace(user) != Some(user)
+            && let Some(remote) = &self.remote
+        {
+            remote.set_source(user);
         }
     }
 }

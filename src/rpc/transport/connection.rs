@@ -273,6 +273,8 @@ pub struct Connection {
     /// The client of the latest call.
     pub client: Rc<Client>,
     pub identified: Identified,
+    /// The share of the latest call that had a user.
+    pub last_user: Option<u64>,
     /// With an audit log: the start of each call's request.
     pub audited: FxHashMap<StreamId, Bytes>,
     /// Calls that came through the JSON gateway.
@@ -741,6 +743,7 @@ impl Connections {
             common_name: None,
             client: Client::new(Rc::default(), Rc::default(), Rc::default()),
             identified: None,
+            last_user: None,
             audited: FxHashMap::default(),
             gateway: FxHashMap::default(),
             buffered_bytes: 0,

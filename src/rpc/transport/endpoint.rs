@@ -56,6 +56,8 @@ pub(crate) trait SizedReads: Endpoint {
     /// The recent input of an HTTP/2 connection for each call.
     fn bytes_per_call(&mut self, id: ConnId) -> Option<usize>;
     fn unfinished(&mut self, id: ConnId) -> Unfinished;
+    /// A number that is equal for the connections of one user, or else of one certificate, or else of one host.
+    fn source(&mut self, id: ConnId) -> Option<u64>;
     /// Counts the headers and tags of received TLS records as input. A client can make a record of each byte.
     fn charge_records(&mut self, overhead_bytes: usize);
 }
@@ -71,6 +73,10 @@ impl SizedReads for Server {
 
     fn bytes_per_call(&mut self, id: ConnId) -> Option<usize> {
         Some(self.connections.get(id)?.own_h2()?.bytes_per_stream())
+    }
+
+    fn source(&mut self, id: ConnId) -> Option<u64> {
+        Some(self.connections.get(id)?.source())
     }
 
     fn unfinished(&mut self, id: ConnId) -> Unfinished {

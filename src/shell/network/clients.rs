@@ -16,9 +16,8 @@ use crate::shell::runtime::notify::Notify;
 use crate::shell::runtime::{self, net::Stream};
 use crate::tls::Session;
 use bytes::Bytes;
-use rustc_hash::{FxBuildHasher, FxHashMap};
+use rustc_hash::FxHashMap;
 use std::cell::{Cell, RefCell};
-use std::hash::BuildHasher;
 use std::rc::Rc;
 
 /// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
@@ -106,21 +105,12 @@ impl Clients {
         let Some(id) = self.endpoint.borrow_mut().connect(kind, self.clock.now_ms()) else {
             return;
         };
-        let address = socket.remote();
-        if let Some(address) = address {
+        if let Some(address) = socket.remote() {
             self.endpoint.borrow_mut().addressed(id, &address.to_string());
         }
         let (session, common_name) = tls.unzip();
         let connection = Rc::new(Connection::new(id, socket, session));
-        let client = match &common_name {
-            Some(Some(name)) => FxBuildHasher.hash_one(name),
-            _ => FxBuildHasher.hash_one(address.map(|it| it.ip())),
-        };
-        connection.last_read.set(LastRead {
-            client,
-            at_us: self.clock.now_us(),
-            ..LastRead::default()
-        });
+        connection.last_read.set(LastRead { at_us: self.clock.now_us(), ..LastRead::default() });
         self.connections.borrow_mut().insert(id, connection.clone());
         // A new connection may already have output or a deadline, which only a turn picks up.
         self.wake.notify();
@@ -284,7 +274,10 @@ impl Clients {
         // A closed connection is resumed too, so that its reader can end.
         let mut paused = self.paused.borrow_mut();
         let ready = paused.extract_if(.., |it| !it.is_open() || endpoint.wants_read(it.id()));
-        let ready = Vec::from_iter(ready.map(|it| (it.last_read.get(), it)));
+        let mut ready = Vec::from_iter(ready.map(|it| (it.last_read.get(), it)));
+        for (last_read, connection) in &mut ready {
+            last_read.client = endpoint.source(connection.id()).unwrap_or(last_read.client);
+        }
         self.is_contended.set(!ready.is_empty());
         self.round.set(self.round.get() + u64::from(!ready.is_empty()));
         // The readers run in the order in which they are woken.

@@ -29,7 +29,7 @@ pub(crate) struct Unfinished {
 /// The last read of a socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LastRead {
-    /// Equal for the connections with one certificate, or else from one host.
+    /// Equal for the connections of one user, or else of one certificate, or else of one host.
     pub client: u64,
     pub at_us: u64,
     /// The time that handling its input took, or 0 if that was not measured.

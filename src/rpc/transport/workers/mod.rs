@@ -119,6 +119,8 @@ enum WorkerCommand {
     /// Sends these raw bytes on a connection that does not speak HTTP/2.
     Bytes(Vec<u8>),
     Read(bool),
+    /// The connection's input counts towards this share from now on.
+    Source(u64),
     /// Drops all output, and closes the connection.
     Abort,
     Close {

@@ -55,6 +55,10 @@ impl Remote {
         self.commands.borrow_mut().list.push((self.id, command));
     }
 
+    pub(in crate::rpc) fn set_source(&self, source: u64) {
+        self.command(WorkerCommand::Source(source));
+    }
+
     fn send(&mut self, bytes: Cow<'_, [u8]>, command: impl FnOnce(Output) -> WorkerCommand) {
         self.queued_total += bytes.len();
         let output = if bytes.len() > limits::COMMAND_COPY_BYTES_MAX {

@@ -79,7 +79,7 @@ impl Server {
                             // `relay` pauses a touched connection if necessary.
                             && let Some(connection) = server.connections.touch(id)
                         {
-                            kept.push((connection.client.share(), id, report));
+                            kept.push((connection.source(), id, report));
                         } else {
                             server.receive_worker_event(id, report);
                         }

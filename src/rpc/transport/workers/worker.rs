@@ -12,6 +12,7 @@ use crate::grpc;
 use crate::h2::{self, ErrorCode, Event, IoVectors, RequestHeaders, Sink, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJobQueue;
+use crate::rpc::traffic::client::{Client, hash_of_user};
 use crate::rpc::transport::backpressure::eviction::State;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
@@ -59,6 +60,8 @@ impl Outbox {
 struct WorkerConnection {
     kind: ListenerKind,
     is_secure: bool,
+    /// The share that pays for the input, as the main thread computes it.
+    source: u64,
     protocol: WireProtocol,
     /// Output bytes of this connection that the main thread still counts as unsent, because the worker has not yet
     /// reported them as sent.
@@ -242,6 +245,7 @@ impl WorkerConnection {
                 (*protocol, self.is_closing) = (WireProtocol::Other(Default::default()), true)
             }
             (WorkerCommand::Read(reads), _) => self.is_paused = !reads,
+            (WorkerCommand::Source(source), _) => self.source = source,
             (WorkerCommand::Close { spoke_tls }, _) => {
                 (self.is_closing, self.spoke_tls) = (true, spoke_tls)
             }
@@ -339,6 +343,10 @@ impl SizedReads for IoWorker {
         Some(h2.bytes_per_stream())
     }
 
+    fn source(&mut self, id: ConnId) -> Option<u64> {
+        Some(self.connections.get(&id)?.source)
+    }
+
     fn unfinished(&mut self, id: ConnId) -> Unfinished {
         let header_bytes = match self.connections.get(&id).map(|it| &it.protocol) {
             Some(WireProtocol::Http2(h2)) => h2.unfinished_header_bytes(),
@@ -355,6 +363,7 @@ impl Endpoint for IoWorker {
         let connection = WorkerConnection {
             kind,
             is_secure: false,
+            source: Client::share_of_host(""),
             protocol: WireProtocol::Unknown(Vec::new()),
             counted_total: 0,
             counted: FxHashMap::default(),
@@ -374,11 +383,17 @@ impl Endpoint for IoWorker {
     fn secured(&mut self, id: ConnId, common_name: Option<&str>) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.is_secure = true;
+            if let Some(name) = common_name.filter(|name| !name.is_empty()) {
+                connection.source = hash_of_user(name);
+            }
             self.outbox.push(id, WorkerEvent::Secured(common_name.map(str::to_owned)));
         }
     }
 
     fn addressed(&mut self, id: ConnId, address: &str) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.source = Client::share_of_host(address);
+        }
         self.outbox.push(id, WorkerEvent::Addressed(address.into()));
     }
 
