@@ -221,8 +221,16 @@ pub const BACKLOG_STEP_EVENTS: usize = 8;
 pub const WORKER_EVENT_COST: u64 = 200;
 /// A connection with more events in the backlog is not read.
 pub const CONNECTION_BACKLOG_EVENTS_MAX: usize = 64;
-/// While the backlog takes more memory than this, further batches stay with their workers.
+/// While the backlog takes more memory than this, the workers do not read its largest sources.
 pub const BACKLOG_BYTES_MAX: usize = 4 << 20;
+/// At most this many sources are held. If the others exceed the limit too, all batches stay with their workers.
+pub const HELD_SOURCES_MAX: usize = 4;
+/// A source with no more than this in the backlog is not held.
+pub const HELD_BYTES_MIN: usize = BACKLOG_BYTES_MAX / 16;
+/// Replaces [`REPORTED_BYTES_MAX`] while the backlog is half full.
+pub const SHORT_BATCH_BYTES: usize = 16 << 10;
+/// The estimated memory of a worker's event, without its input.
+pub const WORKER_EVENT_BYTES: usize = 256;
 
 /// Reporting threshold of an I/O worker thread: once it has written this many more bytes to a connection, it tells the
 /// main thread. The budget leaves out this much of each connection's output, so it is within the estimate for a connection.

@@ -2,9 +2,9 @@
 
 use std::cell::Cell;
 
-use super::fixture::Peer;
+use super::fixture::{Fixture, Peer};
 use super::flood::{Flood, PUT, RANGE, get, put};
-use crate::node::Stopwatch;
+use crate::node::{MemoryBudget, Stopwatch};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
     AuthUserAddRequest, RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest,
@@ -115,20 +115,51 @@ fn slow_input_from_an_io_worker_ends_the_turn_and_lets_others_pass() {
     assert!(fixture.endpoint().wants_read(greedy.id));
 }
 
-#[test]
-fn server_takes_no_more_batches_while_too_much_input_waits() {
+/// A server whose backlog is beyond its limit, from 40 connections of this many hosts. One further connection has sent nothing.
+fn full_backlog(hosts: usize) -> (Fixture, Peer) {
     let mut fixture = slow_flood(0).fixture;
     fixture.worker = Some(fixture.server.add_worker());
-    let mut peers = [(); 40].map(|()| fixture.connect());
-    for peer in &mut peers {
-        (0..1_000).for_each(|_| _ = peer.call(&mut fixture, "/no.Such/Method", &StatusRequest {}));
+    for nth in 0..40 {
+        let mut peer = fixture.connect_from(&format!("10.0.0.{}:{nth}", nth % hosts));
+        for _ in 0..1_000 + nth {
+            peer.call(&mut fixture, "/no.Such/Method", &StatusRequest {});
+        }
     }
+    let unread = fixture.connect_from("10.0.0.0:40");
     fixture.turn();
-    assert!(!fixture.server.wants_events());
-    assert!((0..20_000).any(|_| {
-        fixture.turn();
-        fixture.server.wants_events()
-    }));
+    (fixture, unread)
+}
+
+#[test]
+fn full_backlog_stops_the_reading_only_of_the_clients_that_fill_it() {
+    for hosts in [1, 4] {
+        let (mut fixture, unread) = full_backlog(hosts);
+        let mut modest = fixture.connect_from("10.0.1.1:1");
+        assert!(fixture.server.wants_events() && fixture.endpoint().wants_read(modest.id));
+        assert!(!fixture.endpoint().wants_read(unread.id));
+        let calls = (0..1_000).find(|_| {
+            modest.call(&mut fixture, RANGE, &get("a"));
+            !fixture.endpoint().wants_read(modest.id)
+        });
+        assert!(calls.is_some_and(|it| it < 200), "the batch is short, but has {calls:?}");
+        assert!((0..20_000).any(|_| {
+            fixture.turn();
+            fixture.endpoint().wants_read(unread.id)
+        }));
+    }
+}
+
+#[test]
+fn full_backlog_stops_all_batches_if_many_clients_fill_it_or_the_heap_is_full() {
+    for (hosts, used_bytes) in [(40, 0), (1, 250 << 20)] {
+        let (mut fixture, _) = full_backlog(hosts);
+        fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 256 << 20, used_bytes });
+        assert!(!fixture.server.wants_events());
+        assert!((0..20_000).any(|_| {
+            fixture.turn();
+            fixture.server.wants_events()
+        }));
+    }
 }
 
 #[test]

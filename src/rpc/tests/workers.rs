@@ -107,6 +107,19 @@ fn transactions_fill_the_batch_of_an_io_worker_by_their_decoded_size() {
 }
 
 #[test]
+fn short_frames_fill_the_batch_of_an_io_worker_by_their_number() {
+    let mut fixture = Fixture::ready();
+    fixture.worker = Some(fixture.server.add_worker());
+    let mut peer = fixture.connect();
+    let stream = peer.open(&mut fixture, PUT, &[]);
+    let frames = (0..30_000).find(|_| {
+        peer.send(&mut fixture, &frame(0, 0, stream, &[0]));
+        !fixture.endpoint().wants_read(peer.id)
+    });
+    assert!(frames.is_some_and(|it| it < 1_100), "{frames:?}");
+}
+
+#[test]
 fn input_counts_for_the_last_user_of_its_connection_or_else_its_certificate_or_host() {
     for has_worker in [false, true] {
         let mut fixture = Fixture::ready();

@@ -2,8 +2,11 @@
 //!
 //! A worker only estimates what its batch will cost the main thread. So the main thread measures that, and keeps the events that exceed
 //! the input of a turn. Their clients then get fair shares, and a connection with many waiting events is not read.
+//!
+//! The backlog may take seconds to work off. So at its limit, the workers stop reading only the clients that fill it.
 
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 
 use rustc_hash::FxHashMap;
 
@@ -14,24 +17,42 @@ use crate::rpc::{ConnId, Server, limits};
 
 #[derive(Default)]
 pub(crate) struct Backlog {
-    /// The events of each connection, with their memory.
-    queues: FxHashMap<ConnId, VecDeque<(WorkerEvent, usize)>>,
+    queues: FxHashMap<ConnId, VecDeque<Waiting>>,
     order: FairQueue<ConnId>,
     bytes: usize,
+    /// The part of `bytes` of each source.
+    sources: FxHashMap<User, usize>,
+    pub(super) throttle: Throttle,
+}
+
+struct Waiting {
+    event: WorkerEvent,
+    source: User,
+    bytes: usize,
+}
+
+/// How the backlog limits what the I/O workers read.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Throttle {
+    /// Whether batches must be short, so that the backlog does not grow far beyond its limit.
+    pub has_short_batches: bool,
+    /// The sources whose connections are not read.
+    pub held: Vec<User>,
 }
 
 /// The memory of an event, without the input that the worker has counted for its batch.
 fn memory_bytes(event: &WorkerEvent) -> usize {
-    256 + match event {
-        // A long header block may have arrived during earlier batches.
-        WorkerEvent::Event(Event::Headers { head, .. }) => match head.bytes() {
-            bytes if bytes > 8 << 10 => bytes,
-            _ => head.fields().count() * 64,
-        },
-        WorkerEvent::Request { decoded, .. } => decoded.parts_bytes(),
-        WorkerEvent::Bytes(input) => input.len(),
-        _ => 0,
-    }
+    limits::WORKER_EVENT_BYTES
+        + match event {
+            // A long header block may have arrived during earlier batches.
+            WorkerEvent::Event(Event::Headers { head, .. }) => match head.bytes() {
+                bytes if bytes > 8 << 10 => bytes,
+                _ => head.fields().count() * 64,
+            },
+            WorkerEvent::Request { decoded, .. } => decoded.parts_bytes(),
+            WorkerEvent::Bytes(input) => input.len(),
+            _ => 0,
+        }
 }
 
 impl Backlog {
@@ -57,22 +78,54 @@ impl Backlog {
     /// Keeps the `events` of a batch that had `input_bytes`. They share those, because they refer to the input buffers.
     pub(super) fn keep(&mut self, events: Vec<(User, ConnId, WorkerEvent)>, input_bytes: usize) {
         let share = input_bytes / events.len();
-        for (user, id, event) in events {
+        for (source, id, event) in events {
             let queue = self.queues.entry(id).or_insert_with(|| {
-                self.order.push(user, id, Tier::default());
+                self.order.push(source, id, Tier::default());
                 VecDeque::new()
             });
             let bytes = share + memory_bytes(&event);
             self.bytes += bytes;
-            queue.push_back((event, bytes));
+            *self.sources.entry(source).or_default() += bytes;
+            queue.push_back(Waiting { event, source, bytes });
         }
+    }
+
+    fn uncount(&mut self, source: User, bytes: usize) {
+        self.bytes -= bytes;
+        if let Entry::Occupied(mut counted) = self.sources.entry(source) {
+            *counted.get_mut() -= bytes;
+            if *counted.get() == 0 {
+                counted.remove();
+            }
+        }
+    }
+
+    fn update_throttle(&mut self) {
+        let mut held = Vec::new();
+        if self.bytes > limits::BACKLOG_BYTES_MAX {
+            let large = self.sources.iter().filter(|(_, bytes)| **bytes > limits::HELD_BYTES_MIN);
+            let mut large = Vec::from_iter(large.map(|(source, bytes)| (*bytes, *source)));
+            large.sort_unstable();
+            // Sources of equal size are held all or none, because their numbers are random.
+            let least = large.iter().nth_back(limits::HELD_SOURCES_MAX).map_or(0, |it| it.0);
+            held.extend(large.iter().filter(|it| it.0 > least).map(|it| it.1));
+            held.sort_unstable();
+        }
+        let has_short_batches = self.bytes > limits::BACKLOG_BYTES_MAX / 2;
+        self.throttle = Throttle { has_short_batches, held };
     }
 }
 
 impl Server {
-    /// Whether the driver should pass on further batches of the I/O workers.
+    /// Whether the driver should pass on further batches of the I/O workers. Held sources add no more, so their part does not
+    /// count, unless the heap is full.
     pub(crate) fn wants_events(&self) -> bool {
-        self.core.worker_backlog.bytes <= limits::BACKLOG_BYTES_MAX
+        let Backlog { bytes, sources, throttle, .. } = &self.core.worker_backlog;
+        let held_bytes = match self.core.node.memory_budget().is_full() {
+            true => 0,
+            false => throttle.held.iter().filter_map(|source| sources.get(source)).sum(),
+        };
+        bytes - held_bytes <= limits::BACKLOG_BYTES_MAX
     }
 
     /// Whether events of the I/O workers wait. A long queue of batches would then delay modest clients.
@@ -92,8 +145,9 @@ impl Server {
             let before = self.core.scheduler.received;
             let mut queue = self.core.worker_backlog.queues.remove(&id).expect("it has events");
             self.measure_input(|server| {
-                for (event, bytes) in queue.drain(..queue.len().min(limits::BACKLOG_STEP_EVENTS)) {
-                    server.core.worker_backlog.bytes -= bytes;
+                let step = queue.drain(..queue.len().min(limits::BACKLOG_STEP_EVENTS));
+                for Waiting { event, source, bytes } in step {
+                    server.core.worker_backlog.uncount(source, bytes);
                     server.core.scheduler.received += limits::WORKER_EVENT_COST;
                     // This ignores the events of a closed connection.
                     server.receive_worker_event(id, event);
@@ -101,11 +155,12 @@ impl Server {
             });
             let backlog = &mut self.core.worker_backlog;
             backlog.order.charge(user, id, self.core.scheduler.received - before);
-            if !queue.is_empty() {
+            if let Some(next) = queue.front() {
+                backlog.order.push(next.source, id, Tier::default());
                 backlog.queues.insert(id, queue);
-                backlog.order.push(user, id, Tier::default());
             }
         }
         self.core.worker_backlog.order.forget_idle();
+        self.core.worker_backlog.update_throttle();
     }
 }

@@ -80,10 +80,10 @@ enum WorkerEvent {
 }
 
 impl WorkerEvent {
-    /// Whether the event only updates a count of memory. It may then pass the connection's input.
+    /// Whether the event only updates a count of memory, or names the source that pays for later input. It then never waits.
     fn is_accounting(&self) -> bool {
-        use WorkerEvent::{Pinned, Sent, State, StreamSent};
-        matches!(self, Sent(_) | Pinned(_) | State(_) | StreamSent(..))
+        use WorkerEvent::{Addressed, Pinned, Secured, Sent, State, StreamSent};
+        matches!(self, Sent(_) | Pinned(_) | State(_) | StreamSent(..) | Addressed(_) | Secured(_))
     }
 }
 
@@ -100,6 +100,7 @@ pub struct WorkerCommands {
     calls_per_read: usize,
     /// Whether the server has too many open calls. A connection then pauses after each `calls_per_read`.
     is_crowded: bool,
+    throttle: backlog::Throttle,
 }
 
 /// A command from the main thread to an I/O worker thread, for one of the worker's connections. The `bool` of `Headers`

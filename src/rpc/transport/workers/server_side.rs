@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
+use super::backlog::Throttle;
 use super::{IoWorker, Remote, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::rpc::metrics::Count;
 use crate::rpc::streaming::read_job::ReadJob;
@@ -27,6 +28,8 @@ pub struct Relay {
     number: u64,
     is_stopping: bool,
     flushed: u64,
+    /// The throttle of the last batch.
+    throttle: Throttle,
 }
 
 impl Relay {
@@ -201,14 +204,17 @@ impl Server {
             stays
         });
         let mut commands = relay.commands.borrow_mut();
-        // The stop needs a batch even without commands.
+        let throttle = &self.core.worker_backlog.throttle;
+        // The stop and a new throttle need a batch even without commands.
         if commands.list.is_empty()
             && commands.read_jobs.is_empty()
             && is_stopping == relay.is_stopping
+            && *throttle == relay.throttle
         {
             return None;
         }
         (relay.number, relay.is_stopping) = (relay.number + 1, is_stopping);
+        relay.throttle.clone_from(throttle);
         // The next batch will probably be as large.
         let (list, copied) =
             (Vec::with_capacity(commands.list.len()), Vec::with_capacity(commands.copied.len()));
@@ -223,6 +229,7 @@ impl Server {
             is_stopping,
             calls_per_read,
             is_crowded,
+            throttle: throttle.clone(),
             ..taken
         })
     }

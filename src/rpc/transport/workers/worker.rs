@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use super::backlog::Throttle;
 use super::{Output, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::grpc;
 use crate::h2::{self, ErrorCode, Event, IoVectors, RequestHeaders, Sink, StreamId};
@@ -33,6 +34,7 @@ pub struct IoWorker {
     is_stopping: bool,
     calls_per_read: usize,
     is_crowded: bool,
+    throttle: Throttle,
     flushed: u64,
     next_scan_ms: u64,
 }
@@ -99,6 +101,7 @@ impl IoWorker {
             is_stopping: false,
             calls_per_read: limits::FEW_CALLS,
             is_crowded: false,
+            throttle: Throttle::default(),
             flushed: 0,
             next_scan_ms: 0,
         }
@@ -107,6 +110,7 @@ impl IoWorker {
     pub fn receive_commands(&mut self, commands: WorkerCommands) {
         (self.number, self.is_stopping) = (commands.number, commands.is_stopping);
         (self.calls_per_read, self.is_crowded) = (commands.calls_per_read, commands.is_crowded);
+        self.throttle = commands.throttle;
         // `push` may drop cancelled jobs. Report them as done, or the server would count this worker as busy forever.
         let all = self.read_jobs.len() + commands.read_jobs.len();
         commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
@@ -138,7 +142,11 @@ impl IoWorker {
     }
 
     fn is_full(&self) -> bool {
-        self.outbox.input_bytes >= limits::REPORTED_BYTES_MAX
+        let bytes_max = match self.throttle.has_short_batches {
+            true => limits::SHORT_BATCH_BYTES,
+            false => limits::REPORTED_BYTES_MAX,
+        };
+        self.outbox.input_bytes >= bytes_max
     }
 
     /// Runs the next store read that the main thread has delegated to this worker. Returns false if none is queued.
@@ -401,7 +409,8 @@ impl Endpoint for IoWorker {
         let Some(connection) = self.connections.get(&id) else { return false };
         let is_backed_up =
             matches!(&connection.protocol, WireProtocol::Http2(h2) if !h2.wants_input());
-        !(is_backed_up || connection.is_paused || connection.is_closing || self.is_full())
+        let is_paused = connection.is_paused || self.throttle.held.contains(&connection.source);
+        !(is_backed_up || is_paused || connection.is_closing || self.is_full())
     }
 
     fn receive(&mut self, id: ConnId, mut input: Bytes, now_ms: u64) {
@@ -436,9 +445,12 @@ impl Endpoint for IoWorker {
                 self.outbox.input_bytes += weight(head);
             }
             let event = event_for_server(event, h2, self.txn_ops_max);
-            if let WorkerEvent::Request { decoded, .. } = &event {
-                self.outbox.input_bytes += decoded.parts_bytes();
-            }
+            self.outbox.input_bytes += match &event {
+                WorkerEvent::Request { decoded, .. } => decoded.parts_bytes(),
+                WorkerEvent::Event(Event::Headers { .. }) => 0,
+                // A frame of ten bytes can complete a request of any size.
+                _ => limits::WORKER_EVENT_BYTES,
+            };
             self.outbox.push(id, event);
         }
         connection.report_state(id, &mut self.outbox);
