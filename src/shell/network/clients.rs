@@ -166,6 +166,11 @@ impl Clients {
     }
 
     pub fn pause(&self, connection: &Rc<Connection>) {
+        let last_read = connection.last_read.get();
+        if last_read.arrived_bytes.is_none() {
+            let arrived_bytes = Some(connection.socket().unread_bytes());
+            connection.last_read.set(LastRead { arrived_bytes, ..last_read });
+        }
         self.paused.borrow_mut().push(connection.clone());
     }
 

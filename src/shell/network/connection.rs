@@ -167,10 +167,12 @@ async fn unless_paused<T>(
             return Poll::Pending;
         }
         // A closed connection is never paused: its input has to be drained (see "Closing" above).
-        match connection.is_open() && !clients.wants_read(connection) {
-            true => Poll::Ready(None),
-            false => read.as_mut().poll(context).map(Some),
+        if connection.is_open() && !clients.wants_read(connection) {
+            return Poll::Ready(None);
         }
+        // The read takes the bytes that have arrived, or waits for new ones.
+        connection.last_read.update(|it| LastRead { arrived_bytes: None, ..it });
+        read.as_mut().poll(context).map(Some)
     })
     .await;
     if result.is_none() {

@@ -180,6 +180,14 @@ impl Socket {
         }
     }
 
+    /// The bytes that the kernel has received, and that have not been read.
+    pub(super) fn unread_bytes(&self) -> usize {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the call writes one `c_int`, and `stream` keeps the descriptor open. After an error, `bytes` stays 0.
+        unsafe { libc::ioctl(self.fd, libc::FIONREAD, &raw mut bytes) };
+        bytes.try_into().unwrap_or(0)
+    }
+
     /// Shuts the socket down. Errors are ignored, since they only mean that it is already down.
     pub fn shutdown(&self, how: Shutdown) {
         let how = match how {

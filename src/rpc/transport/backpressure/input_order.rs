@@ -17,7 +17,7 @@ const SMALL_CALL_BYTES: usize = 512;
 /// Unfinished headers or bodies of these sizes can take about [`READ_US`] once their last byte arrives.
 const SHORT_HEADER_BYTES: usize = 8 << 10;
 const SHORT_BODY_BYTES: usize = 64 << 10;
-const KINDS: usize = 6;
+const KINDS: usize = 8;
 
 /// The input of a socket that is buffered, and that a read of one more byte can make the server decode.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,6 +41,8 @@ pub(crate) struct LastRead {
     pub credit: usize,
     /// The sockets of its kind that were waiting when it was last resumed.
     pub waiting: usize,
+    /// The bytes that had arrived since, when it was paused.
+    pub arrived_bytes: Option<usize>,
 }
 
 impl LastRead {
@@ -62,9 +64,14 @@ impl LastRead {
         if self.unfinished.header_bytes > SHORT_HEADER_BYTES {
             return KINDS - 2;
         }
-        let is_large =
-            self.bytes_per_call > SMALL_CALL_BYTES || self.unfinished.body_bytes > SHORT_BODY_BYTES;
-        2 * usize::from(is_large) + usize::from(self.credit > limits::FEW_CALLS)
+        let has_long_body = self.unfinished.body_bytes > SHORT_BODY_BYTES;
+        // The earlier reads of a flood's socket may have been as cheap as those of a modest client.
+        let is_short = self.arrived_bytes.is_some_and(|bytes| bytes <= SMALL_CALL_BYTES);
+        let size = match is_short && !has_long_body {
+            true => 0,
+            false => 1 + usize::from(self.bytes_per_call > SMALL_CALL_BYTES || has_long_body),
+        };
+        2 * size + usize::from(self.credit > limits::FEW_CALLS)
     }
 
     /// The size of the read after a pause. `usual_bytes` of any input take about [`READ_US`].
@@ -236,6 +243,19 @@ mod tests {
         let new = LastRead { at_us: 5_000, ..LastRead::default() };
         let sockets = (0..5_000).map(read).chain([new]).zip(0..).collect();
         assert!(in_reading_order::<u32>(sockets, 0).take(2).any(|(_, at)| at == 5_000));
+    }
+
+    #[test]
+    fn one_call_passes_the_long_input_of_sockets_that_were_as_modest_so_far() {
+        let read = |at_us, arrived| LastRead {
+            at_us,
+            bytes: 9,
+            bytes_per_call: 9,
+            arrived_bytes: Some(arrived),
+            ..LastRead::default()
+        };
+        let sockets = (0..500).map(|at| read(at, 13_000)).chain([read(500, 40)]).zip(0..).collect();
+        assert!(in_reading_order::<u32>(sockets, 0).take(2).any(|(_, at)| at == 500));
     }
 
     #[test]
