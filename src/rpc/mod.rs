@@ -64,7 +64,7 @@ pub use http::host_check::Access;
 pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
 pub use streaming::read_job::ReadJob;
-pub(crate) use transport::backpressure::input_order::{LastRead, Unfinished, in_reading_order};
+pub(crate) use transport::backpressure::input_order::{InputOrder, LastRead, Unfinished};
 use transport::backpressure::share::Total;
 pub use transport::connection::ConnId;
 pub(crate) use transport::endpoint::SizedReads;

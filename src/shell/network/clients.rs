@@ -4,7 +4,7 @@
 //! `connect`.
 
 use crate::h2::{IoVectors, Sink};
-use crate::rpc::{ConnId, LastRead, ListenerKind, SizedReads, in_reading_order};
+use crate::rpc::{ConnId, InputOrder, LastRead, ListenerKind, SizedReads};
 use crate::shell::limits::{
     FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX, SHORT_FLUSH_BYTES, STALLED_BYTES_MAX,
 };
@@ -44,6 +44,7 @@ pub struct Clients {
     /// The send buffer. All connections share it, because they are flushed one at a time.
     output: RefCell<IoVectors>,
     paused: RefCell<Vec<Rc<Connection>>>,
+    order: RefCell<InputOrder>,
     /// Whether the last turn has resumed any connection. Only then is the time of each read measured.
     is_contended: Cell<bool>,
     /// The number of such turns.
@@ -64,6 +65,7 @@ impl Clients {
             dirty: RefCell::default(),
             output: RefCell::default(),
             paused: RefCell::default(),
+            order: RefCell::default(),
             is_contended: Cell::new(false),
             round: Cell::new(0),
             stalled_bytes: Cell::new(0),
@@ -148,6 +150,10 @@ impl Clients {
         connection.read_bytes_max.set(bytes_max);
         let bytes_per_call = per_call.unwrap_or(bytes);
         let took_us = if self.is_contended.get() { self.clock.now_us() - at_us } else { 0 };
+        let last_read = connection.last_read.get();
+        if last_read.arrived_bytes.is_some() {
+            self.order.borrow_mut().note_read(&last_read, at_us, took_us);
+        }
         let unfinished = endpoint.unfinished(connection.id());
         let read = LastRead {
             at_us,
@@ -155,7 +161,8 @@ impl Clients {
             bytes,
             bytes_per_call,
             unfinished,
-            ..connection.last_read.get()
+            arrived_bytes: None,
+            ..last_read
         };
         connection.last_read.set(read.with_credit());
         self.wake.notify();
@@ -286,7 +293,7 @@ impl Clients {
         self.is_contended.set(!ready.is_empty());
         self.round.set(self.round.get() + u64::from(!ready.is_empty()));
         // The readers run in the order in which they are woken.
-        for (last_read, connection) in in_reading_order(ready, self.round.get()) {
+        for (last_read, connection) in self.order.borrow_mut().sort(ready) {
             connection.last_read.set(last_read);
             connection.round.set(self.round.get());
             connection.resume();

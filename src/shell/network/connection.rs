@@ -170,9 +170,11 @@ async fn unless_paused<T>(
         if connection.is_open() && !clients.wants_read(connection) {
             return Poll::Ready(None);
         }
-        // The read takes the bytes that have arrived, or waits for new ones.
-        connection.last_read.update(|it| LastRead { arrived_bytes: None, ..it });
-        read.as_mut().poll(context).map(Some)
+        let polled = read.as_mut().poll(context);
+        if polled.is_pending() {
+            connection.last_read.update(|it| LastRead { arrived_bytes: None, ..it });
+        }
+        polled.map(Some)
     })
     .await;
     if result.is_none() {

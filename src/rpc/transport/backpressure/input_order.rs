@@ -18,6 +18,8 @@ const SMALL_CALL_BYTES: usize = 512;
 const SHORT_HEADER_BYTES: usize = 8 << 10;
 const SHORT_BODY_BYTES: usize = 64 << 10;
 const KINDS: usize = 8;
+/// The order remembers this many groups that have no waiting socket.
+const IDLE_GROUPS_MAX: usize = 1_024;
 
 /// The input of a socket that is buffered, and that a read of one more byte can make the server decode.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,7 +43,7 @@ pub(crate) struct LastRead {
     pub credit: usize,
     /// The sockets of its kind that were waiting when it was last resumed.
     pub waiting: usize,
-    /// The bytes that had arrived since, when it was paused.
+    /// The bytes that had arrived since, when it was paused. `None` unless it waits for its turn.
     pub arrived_bytes: Option<usize>,
 }
 
@@ -74,6 +76,14 @@ impl LastRead {
         2 * size + usize::from(self.credit > limits::FEW_CALLS)
     }
 
+    fn group(&self) -> Group {
+        (self.client, self.kind())
+    }
+
+    fn span(&self) -> Span {
+        Span { at_us: self.at_us, took_us: self.took_us }
+    }
+
     /// The size of the read after a pause. `usual_bytes` of any input take about [`READ_US`].
     pub fn next_bytes(self, usual_bytes: usize) -> usize {
         let fair = (self.bytes as u64 * READ_US).checked_div(self.took_us).unwrap_or(0) as usize;
@@ -87,67 +97,117 @@ impl LastRead {
     }
 }
 
-/// Clients take turns. The sockets of each are ordered by the time at which their last read would have ended, had all of them
-/// shared the processor. So cheap input passes expensive input, but no socket waits longer than one pass over all of them.
-///
-/// The sockets with small calls and the others have one such order each, and alternate. So do those with and without credit.
-/// Otherwise 200 small calls a second would be more than an equal share among thousands of sockets. One read can take
-/// a whole turn, so the first kind changes with the number of the `turn`.
-pub(crate) fn in_reading_order<T>(
-    sockets: Vec<(LastRead, T)>,
-    turn: u64,
-) -> impl Iterator<Item = (LastRead, T)> {
-    let count = sockets.len() as u64;
-    let pass_us: u64 = sockets.iter().map(|(last, _)| last.took_us).sum();
-    let mut sockets = Vec::from_iter(sockets.into_iter().map(|(last, socket)| (0, last, socket)));
-    let end_us = |last: &LastRead| last.at_us + pass_us.min(last.took_us * count);
-    sockets.sort_by_key(|(_, last, _)| end_us(last));
-    // A turn may read only one socket. So a client that has just been read goes after the others, however long its sockets have waited.
-    let mut latest_us = FxHashMap::<_, u64>::default();
-    for (_, last, _) in &sockets {
-        let latest_us = latest_us.entry((last.client, last.kind())).or_default();
-        *latest_us = last.at_us.max(*latest_us);
-    }
-    sockets.sort_by_cached_key(|(_, last, _)| {
-        end_us(last).max(latest_us[&(last.client, last.kind())])
-    });
-    take_turns(&mut sockets, |last| (last.client, last.kind()));
-    take_turns(&mut sockets, LastRead::kind);
-    let mut waiting = [0; KINDS];
-    sockets.iter().for_each(|(_, last, _)| waiting[last.kind()] += 1);
-    let kinds = waiting.iter().filter(|it| **it > 0).count();
-    sockets[..kinds].sort_by_key(|(_, last, _)| last.kind());
-    sockets[..kinds].rotate_left(turn.checked_rem(kinds as u64).unwrap_or(0) as usize);
-    let counted = move |last: LastRead| LastRead { waiting: waiting[last.kind()], ..last };
-    sockets.into_iter().map(move |(_, last, socket)| (counted(last), socket))
+/// The sockets of one client and kind.
+type Group = (u64, usize);
+
+/// When a read began, and how long it took.
+#[derive(Clone, Copy)]
+struct Span {
+    at_us: u64,
+    took_us: u64,
 }
 
-/// Reorders the sockets so that their groups take turns, and keeps the order within each group.
-fn take_turns<T, G: Hash + Eq>(sockets: &mut [(u32, LastRead, T)], group: impl Fn(&LastRead) -> G) {
-    let mut earlier = FxHashMap::<G, u32>::default();
-    for (round, last, _) in sockets.iter_mut() {
-        *round = *earlier.entry(group(last)).and_modify(|it| *it += 1).or_default();
+/// One read of each of some sockets.
+struct Pass {
+    reads: u64,
+    took_us: u64,
+}
+
+impl Pass {
+    fn of(spans: impl ExactSizeIterator<Item = Span>) -> Pass {
+        Pass { reads: spans.len() as u64, took_us: spans.map(|it| it.took_us).sum() }
     }
-    sockets.sort_by_key(|(round, ..)| *round);
+
+    /// When one of the reads would have ended, had all of them shared the processor. In that order, cheap input passes
+    /// expensive input, but none waits longer than one pass.
+    fn end_us(&self, span: Span) -> u64 {
+        span.at_us + self.took_us.min(span.took_us * self.reads)
+    }
+}
+
+/// Kinds of sockets take turns, then the clients within each kind, and then the sockets of each client. Without kinds, 200 small
+/// calls a second would be more than an equal share among thousands of sockets.
+///
+/// One read can take a whole turn, so only the first place counts. The order therefore remembers whom it has served. The waiting
+/// sockets do not show that, because a socket may change its kind with its read, or stop waiting.
+#[derive(Default)]
+pub(crate) struct InputOrder {
+    /// The time of the last read of each kind.
+    kinds: [u64; KINDS],
+    groups: FxHashMap<Group, Span>,
+}
+
+impl InputOrder {
+    /// Notes the first read of a socket since [`InputOrder::sort`] has returned it with `last`.
+    pub fn note_read(&mut self, last: &LastRead, at_us: u64, took_us: u64) {
+        self.kinds[last.kind()] = at_us;
+        self.groups.insert(last.group(), Span { at_us, took_us });
+    }
+
+    pub fn sort<T>(&mut self, mut sockets: Vec<(LastRead, T)>) -> Vec<(LastRead, T)> {
+        if sockets.is_empty() {
+            return sockets;
+        }
+        let pass = Pass::of(sockets.iter().map(|(last, _)| last.span()));
+        sockets.sort_by_key(|(last, _)| pass.end_us(last.span()));
+
+        let mut groups = FxHashMap::<Group, Span>::default();
+        for (last, _) in &sockets {
+            let served = || self.groups.get(&last.group()).copied().unwrap_or(last.span());
+            groups.entry(last.group()).or_insert_with(served);
+        }
+        let pass = Pass::of(groups.values().copied());
+        sockets = take_turns(sockets, LastRead::group, |last| pass.end_us(groups[&last.group()]));
+        sockets = take_turns(sockets, LastRead::kind, |last| self.kinds[last.kind()]);
+        if self.groups.len() > groups.len() + IDLE_GROUPS_MAX {
+            self.groups = groups;
+        }
+
+        let mut waiting = [0; KINDS];
+        sockets.iter().for_each(|(last, _)| waiting[last.kind()] += 1);
+        sockets.iter_mut().for_each(|(last, _)| last.waiting = waiting[last.kind()]);
+        sockets
+    }
+}
+
+/// Reorders the sockets so that their groups take turns, by `rank` in each round. It keeps the order within each group.
+fn take_turns<T, G: Hash + Eq>(
+    sockets: Vec<(LastRead, T)>,
+    group: impl Fn(&LastRead) -> G,
+    rank: impl Fn(&LastRead) -> u64,
+) -> Vec<(LastRead, T)> {
+    let mut earlier = FxHashMap::<G, u32>::default();
+    let mut round = |last| *earlier.entry(group(last)).and_modify(|it| *it += 1).or_default();
+    let keys = Vec::from_iter(sockets.iter().map(|(last, _)| (round(last), rank(last))));
+    let mut keyed = Vec::from_iter(keys.into_iter().zip(sockets));
+    keyed.sort_by_key(|(key, _)| *key);
+    keyed.into_iter().map(|(_, socket)| socket).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// The order of sockets that have not waited before.
+    fn in_reading_order<T>(sockets: Vec<(LastRead, T)>) -> impl Iterator<Item = (LastRead, T)> {
+        InputOrder::default().sort(sockets).into_iter()
+    }
+
     /// Reads sockets of these clients and costs for 6 ms in each turn. Returns the most turns between two reads of each.
     fn longest_waits(sockets: &[(u64, u64)]) -> Vec<usize> {
         let new = |(client, _): &(u64, u64)| LastRead { client: *client, ..LastRead::default() };
         let mut reads = Vec::from_iter(sockets.iter().map(new));
         let (mut now_us, mut waits) = (0, vec![(0, 0); sockets.len()]);
+        let mut order = InputOrder::default();
         for turn in 0..400 {
             let end_us = now_us + 6_000;
-            for (_, at) in in_reading_order(reads.iter().copied().zip(0..).collect(), turn as u64) {
+            for (_, at) in order.sort(reads.iter().copied().zip(0..).collect()) {
                 let (last, longest) = &mut waits[at];
                 // All sockets are new at first, and then each must be read once.
                 *longest = if turn < 100 { 0 } else { (turn - *last).max(*longest) };
                 if now_us < end_us {
                     let (client, took_us) = sockets[at];
+                    order.note_read(&reads[at], now_us, took_us);
                     (reads[at], *last) =
                         (LastRead { client, at_us: now_us, took_us, ..LastRead::default() }, turn);
                     now_us += took_us;
@@ -164,18 +224,53 @@ mod tests {
         assert!(waits[501] <= 5 && waits.iter().all(|it| *it < 50), "{waits:?}");
     }
 
+    /// The clients that are read in six turns, each of which reads only one socket. A read changes its socket with `change`.
+    fn first_clients(mut reads: Vec<LastRead>, change: fn(&mut LastRead)) -> Vec<u64> {
+        let mut order = InputOrder::default();
+        Vec::from_iter((1..=6).map(|turn| {
+            let (last, at): (_, usize) = order.sort(reads.iter().copied().zip(0..).collect())[0];
+            reads[at].at_us = turn * 100_000;
+            order.note_read(&last, reads[at].at_us, last.took_us);
+            change(&mut reads[at]);
+            last.client
+        }))
+    }
+
     #[test]
     fn clients_take_turns_although_each_turn_reads_only_one_socket() {
         // An I/O worker does not see how long the main thread needs for a read.
         let read = |client, at_us| LastRead { client, at_us, bytes: 9, ..LastRead::default() };
-        let mut reads = Vec::from_iter((0..500).map(|at| read(u64::from(at == 499), at)));
-        let clients = Vec::from_iter((500..506).map(|turn| {
-            let sockets = reads.iter().copied().zip(0..).collect();
-            let (last, at): (_, usize) = in_reading_order(sockets, turn).next().unwrap();
-            reads[at].at_us = turn;
-            last.client
-        }));
-        assert_eq!(clients, [0, 1, 0, 1, 0, 1]);
+        let reads = Vec::from_iter((0..500).map(|at| read(u64::from(at == 499), at)));
+        assert_eq!(first_clients(reads, |_| ()), [0, 1, 0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn clients_take_turns_although_sockets_change_their_kind_with_their_read() {
+        let read = |at_us| {
+            let client = u64::from(at_us == 499);
+            LastRead { client, at_us, bytes: 9, credit: 45, ..LastRead::default() }
+        };
+        let spend_credit = |read: &mut LastRead| read.credit *= read.client as usize;
+        assert!(first_clients((0..500).map(read).collect(), spend_credit)[..4].contains(&1));
+    }
+
+    #[test]
+    fn client_with_one_slow_read_waits_for_no_pass_over_the_sockets_of_another() {
+        let read = |at_us| {
+            let client = u64::from(at_us == 499);
+            LastRead { client, at_us, took_us: 20_000, bytes: 9, ..LastRead::default() }
+        };
+        assert_eq!(first_clients((0..500).map(read).collect(), |_| ()), [0, 1, 0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn order_forgets_clients_that_no_longer_wait() {
+        let mut order = InputOrder::default();
+        for client in 0..10_000 {
+            let (last, ()) = order.sort(vec![(LastRead { client, ..LastRead::default() }, ())])[0];
+            order.note_read(&last, client, 1);
+        }
+        assert!(order.groups.len() <= IDLE_GROUPS_MAX + 2);
     }
 
     #[test]
@@ -203,7 +298,7 @@ mod tests {
         for (took_us, full) in [(0, 4_000), (250, 40_000)] {
             let read = |credit| LastRead { bytes: 40_000, took_us, credit, ..LastRead::default() };
             let sockets = [vec![(read(0), full / 10); 4_000], vec![(read(100), full)]].concat();
-            for (last, expected) in in_reading_order(sockets, 0) {
+            for (last, expected) in in_reading_order(sockets) {
                 assert_eq!(last.next_bytes(4_000), expected);
             }
         }
@@ -217,7 +312,7 @@ mod tests {
                 let (client, bytes) = (at % clients, bytes_per_call);
                 LastRead { client, at_us: at, bytes, bytes_per_call, ..LastRead::default() }
             };
-            let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect(), 0);
+            let order = in_reading_order((0..1_000).map(|at| (read(at), at)).collect());
             assert!(order.take(2).any(|(_, at)| at == 999));
         }
     }
@@ -231,7 +326,7 @@ mod tests {
         for (long_reads, passes) in [(20, true), (40, false)] {
             let modest = after(999, &[vec![1; 1_000], vec![32; long_reads]].concat());
             let flood = (0..999).map(|at| (after(at, &[1, 1, 1 + 31 * (at as usize % 2)]), at));
-            let order = in_reading_order(flood.chain([(modest, 999)]).collect(), 0);
+            let order = in_reading_order(flood.chain([(modest, 999)]).collect());
             assert_eq!(order.take(2).any(|(_, at)| at == 999), passes);
         }
     }
@@ -242,7 +337,7 @@ mod tests {
             |at| LastRead { at_us: at, bytes: 150, bytes_per_call: 150, ..LastRead::default() };
         let new = LastRead { at_us: 5_000, ..LastRead::default() };
         let sockets = (0..5_000).map(read).chain([new]).zip(0..).collect();
-        assert!(in_reading_order::<u32>(sockets, 0).take(2).any(|(_, at)| at == 5_000));
+        assert!(in_reading_order::<u32>(sockets).take(2).any(|(_, at)| at == 5_000));
     }
 
     #[test]
@@ -255,7 +350,7 @@ mod tests {
             ..LastRead::default()
         };
         let sockets = (0..500).map(|at| read(at, 13_000)).chain([read(500, 40)]).zip(0..).collect();
-        assert!(in_reading_order::<u32>(sockets, 0).take(2).any(|(_, at)| at == 500));
+        assert!(in_reading_order::<u32>(sockets).take(2).any(|(_, at)| at == 500));
     }
 
     #[test]
@@ -264,9 +359,7 @@ mod tests {
         for (header_bytes, body_bytes) in [(500_000, 0), (0, 500_000)] {
             let unfinished = Unfinished { header_bytes, body_bytes };
             let flood = (1..600).map(|client| LastRead { client, at_us: 0, unfinished, ..modest });
-            let sockets = Vec::from_iter(flood.chain([modest]).map(|it| (it, it.client)));
-            let first = |turn| in_reading_order(sockets.clone(), turn).next().unwrap().1;
-            assert_eq!([6, 7].map(first), [0, 1]);
+            assert_eq!(first_clients(flood.chain([modest]).collect(), |_| ()), [1, 0, 2, 0, 3, 0]);
         }
     }
 
