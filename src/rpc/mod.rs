@@ -164,7 +164,7 @@ struct Core {
     held_input: HeldInput,
     release: Release,
     workers: Vec<Relay>,
-    worker_backlog: transport::workers::Backlog,
+    input_backlog: transport::workers::Backlog,
     read_jobs: ReadJobQueue,
     stopping: bool,
     /// Whether the member accepts connections although it is not ready yet. Status is then the only RPC that it serves.
@@ -222,7 +222,7 @@ impl Server {
                 scheduler: Scheduler::default(),
                 large_requests: LargeRequestQueue::default(),
                 held_input: HeldInput::default(),
-                worker_backlog: transport::workers::Backlog::default(),
+                input_backlog: transport::workers::Backlog::default(),
                 release: Release::default(),
                 workers: Vec::new(),
                 read_jobs: ReadJobQueue::default(),
@@ -488,7 +488,7 @@ impl Server {
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
-            && core.worker_backlog.is_empty()
+            && core.input_backlog.is_empty()
             && core.workers.iter().all(Relay::is_flushed)
             && core.node.raft().transfer_target().is_none()
     }
@@ -504,7 +504,7 @@ impl Server {
         let core = &self.core;
         if core.needs_turn
             || !core.held_input.is_empty()
-            || !core.worker_backlog.is_empty()
+            || !core.input_backlog.is_empty()
             || core.watch.is_behind
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()

@@ -2,8 +2,9 @@
 
 use std::cell::Cell;
 
-use super::fixture::{Fixture, Peer};
+use super::fixture::{Fixture, Peer, frame};
 use super::flood::{Flood, PUT, RANGE, get, put};
+use crate::h2::encode_block;
 use crate::node::{MemoryBudget, Stopwatch};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -113,6 +114,48 @@ fn slow_input_from_an_io_worker_ends_the_turn_and_lets_others_pass() {
     greedy.take(&mut fixture);
     assert_eq!(answered(&greedy), streams.len());
     assert!(fixture.endpoint().wants_read(greedy.id));
+}
+
+/// This many calls that the server refuses at once, as one read.
+fn unknown_calls(count: u32) -> Vec<u8> {
+    let block = encode_block(&[
+        (&b":method"[..], &b"POST"[..]),
+        (b":scheme", b"http"),
+        (b":path", b"/no.Such/Method"),
+        (b"content-type", b"application/grpc"),
+    ]);
+    (0..count).flat_map(|nth| frame(1, 5, 2 * nth + 1, &block)).collect()
+}
+
+#[test]
+fn slow_read_on_the_main_thread_is_spread_over_turns_and_lets_others_pass() {
+    let mut fixture = slow_flood(0).fixture;
+    let [mut greedy, mut modest] = [(); 2].map(|()| fixture.connect());
+    let calls = unknown_calls(1_000);
+    // One read of TLS records arrives in several parts.
+    calls.chunks(calls.len() / 2).for_each(|part| greedy.send(&mut fixture, part));
+    fixture.turn();
+    assert!(!fixture.server.wants_read(greedy.id) && fixture.server.wants_read(modest.id));
+    let status = modest.call(&mut fixture, "/etcdserverpb.Maintenance/Status", &StatusRequest {});
+    fixture.turn();
+    [&mut greedy, &mut modest].into_iter().for_each(|it| it.take(&mut fixture));
+    assert_eq!(modest.status(status), (Some("0"), ""));
+    assert!(greedy.answers.len() < 100 && greedy.answers.keys().all(|stream| *stream < 200));
+
+    (0..200).for_each(|_| fixture.turn());
+    greedy.take(&mut fixture);
+    assert_eq!(greedy.answers.values().filter(|it| it.status.is_some()).count(), 1_000);
+    assert!(fixture.server.wants_read(greedy.id));
+}
+
+#[test]
+fn main_thread_does_not_read_the_client_that_fills_the_backlog() {
+    let mut fixture = slow_flood(0).fixture;
+    let [mut greedy, unread, modest] =
+        ["a:1", "a:2", "b:1"].map(|address| fixture.connect_from(address));
+    greedy.send(&mut fixture, &unknown_calls(15_000));
+    fixture.turn();
+    assert!(!fixture.server.wants_read(unread.id) && fixture.server.wants_read(modest.id));
 }
 
 /// A server whose backlog is beyond its limit, from 40 connections of this many hosts. One further connection has sent nothing.

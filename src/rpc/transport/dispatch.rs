@@ -28,13 +28,25 @@ use crate::rpc::{Core, ListenerKind, Server, limits};
 const NEVER_MS: u64 = u64::MAX / 2;
 
 impl Server {
-    pub(in crate::rpc) fn drain_events(&mut self, id: ConnId, now_ms: u64) {
-        // Look the connection up for each event, because the handler borrows the whole server.
-        while let Some(connection) = self.connections.get(id)
-            && let Some(event) = connection.own_h2().and_then(|h2| h2.poll_event())
-        {
-            self.event(id, event, now_ms);
+    /// Handles the events of a read of `input_bytes`. If they cost more than a turn, the rest waits in the backlog.
+    pub(in crate::rpc) fn drain_events(&mut self, id: ConnId, input_bytes: usize, now_ms: u64) {
+        let (end, mut has_more) = (self.core.scheduler.received + limits::TURN_COST, true);
+        while has_more && self.core.scheduler.received < end && !self.has_waiting_events_of(id) {
+            self.measure_input(|server| {
+                has_more = (0..limits::BACKLOG_STEP_EVENTS).all(|_| {
+                    server.next_event(id).map(|event| server.event(id, event, now_ms)).is_some()
+                });
+            });
         }
+        if has_more {
+            self.keep_own_events(id, input_bytes);
+        }
+    }
+
+    /// The connection is looked up for each event, because the handler borrows the whole server.
+    #[inline]
+    pub(super) fn next_event(&mut self, id: ConnId) -> Option<Event> {
+        self.connections.get(id)?.own_h2()?.poll_event()
     }
 
     /// Handles one HTTP/2 event of a connection.

@@ -116,7 +116,7 @@ impl Server {
         let (received, budget) = (self.core.scheduler.received, self.core.scheduler.budget);
         self.connections.get(id).is_some_and(|connection| {
             received < budget.input(connection.has_few_calls()) && connection.wants_read()
-        })
+        }) && self.backlog_allows_read(id)
     }
 
     /// Processes bytes that arrived on a connection.
@@ -144,8 +144,8 @@ impl Server {
             Protocol::Http2(h2) => {
                 // Even after a connection error, the events before it are handled, and the GOAWAY is sent before
                 // closing.
-                let fatal = h2.receive(input, now_ms).is_err();
-                self.drain_events(id, now_ms);
+                let (bytes, fatal) = (input.len(), h2.receive(input, now_ms).is_err());
+                self.drain_events(id, bytes, now_ms);
                 if fatal && let Some(connection) = self.connections.touch(id) {
                     connection.close_after_flush();
                 }

@@ -1,9 +1,9 @@
-//! Spreads the events of I/O workers over turns.
+//! Spreads HTTP/2 events over turns: those of I/O workers, and those of an expensive read on the main thread.
 //!
 //! A worker only estimates what its batch will cost the main thread. So the main thread measures that, and keeps the events that exceed
 //! the input of a turn. Their clients then get fair shares, and a connection with many waiting events is not read.
 //!
-//! The backlog may take seconds to work off. So at its limit, the workers stop reading only the clients that fill it.
+//! The backlog may take seconds to work off. So at its limit, only the clients that fill it are no longer read.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -31,7 +31,7 @@ struct Waiting {
     bytes: usize,
 }
 
-/// How the backlog limits what the I/O workers read.
+/// How the backlog limits the reading of sockets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Throttle {
     /// Whether batches must be short, so that the backlog does not grow far beyond its limit.
@@ -88,6 +88,7 @@ impl Backlog {
             *self.sources.entry(source).or_default() += bytes;
             queue.push_back(Waiting { event, source, bytes });
         }
+        self.update_throttle();
     }
 
     fn uncount(&mut self, source: User, bytes: usize) {
@@ -120,7 +121,7 @@ impl Server {
     /// Whether the driver should pass on further batches of the I/O workers. Held sources add no more, so their part does not
     /// count, unless the heap is full.
     pub(crate) fn wants_events(&self) -> bool {
-        let Backlog { bytes, sources, throttle, .. } = &self.core.worker_backlog;
+        let Backlog { bytes, sources, throttle, .. } = &self.core.input_backlog;
         let held_bytes = match self.core.node.memory_budget().is_full() {
             true => 0,
             false => throttle.held.iter().filter_map(|source| sources.get(source)).sum(),
@@ -130,7 +131,33 @@ impl Server {
 
     /// Whether events of the I/O workers wait. A long queue of batches would then delay modest clients.
     pub(crate) fn has_waiting_events(&self) -> bool {
-        !self.core.worker_backlog.is_empty()
+        !self.core.input_backlog.is_empty()
+    }
+
+    #[inline]
+    pub(in crate::rpc) fn has_waiting_events_of(&self, id: ConnId) -> bool {
+        self.core.input_backlog.has(id)
+    }
+
+    /// Whether the backlog allows a read from a socket of the main thread.
+    #[inline]
+    pub(in crate::rpc) fn backlog_allows_read(&mut self, id: ConnId) -> bool {
+        if !self.has_waiting_events() {
+            return true;
+        }
+        let held = &self.core.input_backlog.throttle.held;
+        let is_held = self.connections.get(id).is_some_and(|it| held.contains(&it.source()));
+        !is_held && !self.has_waiting_events_of(id) && self.wants_events()
+    }
+
+    /// Keeps the remaining events of a read of `input_bytes` on the main thread.
+    pub(in crate::rpc) fn keep_own_events(&mut self, id: ConnId, input_bytes: usize) {
+        let Some(source) = self.connections.get(id).map(|it| it.source()) else { return };
+        let events = std::iter::from_fn(|| self.next_event(id));
+        let events = Vec::from_iter(events.map(|event| (source, id, WorkerEvent::Event(event))));
+        if !events.is_empty() {
+            self.core.input_backlog.keep(events, input_bytes);
+        }
     }
 
     /// Handles waiting events for one turn.
@@ -140,27 +167,27 @@ impl Server {
         }
         let end = self.core.scheduler.received + limits::TURN_COST;
         while self.core.scheduler.received < end
-            && let Some((user, id)) = self.core.worker_backlog.order.pop()
+            && let Some((user, id)) = self.core.input_backlog.order.pop()
         {
             let before = self.core.scheduler.received;
-            let mut queue = self.core.worker_backlog.queues.remove(&id).expect("it has events");
+            let mut queue = self.core.input_backlog.queues.remove(&id).expect("it has events");
             self.measure_input(|server| {
                 let step = queue.drain(..queue.len().min(limits::BACKLOG_STEP_EVENTS));
                 for Waiting { event, source, bytes } in step {
-                    server.core.worker_backlog.uncount(source, bytes);
+                    server.core.input_backlog.uncount(source, bytes);
                     server.core.scheduler.received += limits::WORKER_EVENT_COST;
                     // This ignores the events of a closed connection.
                     server.receive_worker_event(id, event);
                 }
             });
-            let backlog = &mut self.core.worker_backlog;
+            let backlog = &mut self.core.input_backlog;
             backlog.order.charge(user, id, self.core.scheduler.received - before);
             if let Some(next) = queue.front() {
                 backlog.order.push(next.source, id, Tier::default());
                 backlog.queues.insert(id, queue);
             }
         }
-        self.core.worker_backlog.order.forget_idle();
-        self.core.worker_backlog.update_throttle();
+        self.core.input_backlog.order.forget_idle();
+        self.core.input_backlog.update_throttle();
     }
 }

@@ -77,7 +77,7 @@ impl Server {
                         server.connect_remote(worker, worker_id, kind);
                     // The ID is unknown if the server has closed the connection while these events were in flight.
                     } else if let Some(&id) = server.core.workers[worker].ids.get(&worker_id) {
-                        if (is_turn_full || server.core.worker_backlog.has(id))
+                        if (is_turn_full || server.core.input_backlog.has(id))
                             && !report.is_accounting()
                             // `relay` pauses a touched connection if necessary.
                             && let Some(connection) = server.connections.touch(id)
@@ -91,7 +91,7 @@ impl Server {
             });
         }
         if !kept.is_empty() {
-            self.core.worker_backlog.keep(kept, events.received_bytes);
+            self.core.input_backlog.keep(kept, events.received_bytes);
         }
     }
 
@@ -110,9 +110,13 @@ impl Server {
     pub(super) fn receive_worker_event(&mut self, id: ConnId, report: WorkerEvent) {
         let now_ms = self.core.now_ms;
         let Some(connection) = self.connections.touch(id) else { return };
+        // Only this kind also comes from the main thread's own sockets.
+        if let WorkerEvent::Event(event) = report {
+            return self.event(id, event, now_ms);
+        }
         let Some(remote) = &mut connection.remote else { return };
         match report {
-            WorkerEvent::Connected(_) => {}
+            WorkerEvent::Connected(_) | WorkerEvent::Event(_) => {}
             WorkerEvent::Secured(common_name) => self.secured(id, common_name.as_deref()),
             WorkerEvent::Addressed(address) => self.addressed(id, &address),
             WorkerEvent::Bytes(_) | WorkerEvent::Paused => {
@@ -126,7 +130,6 @@ impl Server {
                 }
             }
             WorkerEvent::Http2 => connection.protocol = Protocol::RemoteHttp2,
-            WorkerEvent::Event(event) => self.event(id, event, now_ms),
             WorkerEvent::Request { stream, data, decoded, end_stream } => {
                 self.decoded_request(id, stream, data, decoded, end_stream);
             }
@@ -175,7 +178,7 @@ impl Server {
         }
         let should_close = self.should_close(id);
         let connection = self.connections.get(id)?;
-        let wants_read = connection.wants_read() && self.core.worker_backlog.takes_more_of(id);
+        let wants_read = connection.wants_read() && self.core.input_backlog.takes_more_of(id);
         let remote = connection.remote.as_mut()?;
         let relay = &mut self.core.workers[remote.worker];
         if should_close {
@@ -196,7 +199,7 @@ impl Server {
         let relay = &mut self.core.workers[worker];
         relay.paused.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };
-            let stays = !connection.wants_read() || !self.core.worker_backlog.takes_more_of(*id);
+            let stays = !connection.wants_read() || !self.core.input_backlog.takes_more_of(*id);
             if let Some(remote) = connection.remote.as_mut().filter(|_| !stays) {
                 remote.is_paused = false;
                 remote.command(WorkerCommand::Read(true));
@@ -204,7 +207,7 @@ impl Server {
             stays
         });
         let mut commands = relay.commands.borrow_mut();
-        let throttle = &self.core.worker_backlog.throttle;
+        let throttle = &self.core.input_backlog.throttle;
         // The stop and a new throttle need a batch even without commands.
         if commands.list.is_empty()
             && commands.read_jobs.is_empty()
