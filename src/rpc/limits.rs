@@ -221,10 +221,14 @@ pub const BACKLOG_STEP_EVENTS: usize = 8;
 pub const WORKER_EVENT_COST: u64 = 200;
 /// A connection with more events in the backlog is not read.
 pub const CONNECTION_BACKLOG_EVENTS_MAX: usize = 64;
-/// While the backlog takes more memory than this, the workers do not read its largest sources.
+/// While the backlog grows beyond this much memory, its large sources are not read.
 pub const BACKLOG_BYTES_MAX: usize = 4 << 20;
-/// At most this many sources are held. If the others exceed the limit too, all batches stay with their workers.
-pub const HELD_SOURCES_MAX: usize = 4;
+/// With this much more, nobody is read.
+pub const BACKLOG_EXCESS_BYTES_MAX: usize = 1 << 20;
+/// If the backlog is still too large after this much work, connections are closed. The excess of ordinary calls takes far less.
+pub const BACKLOG_EXCESS_COST: u64 = 16 * TURN_COST;
+/// Each I/O worker adds this, which covers the ordinary calls of its two batches that may be on their way.
+pub const WORKER_EXCESS_COST: u64 = 2 * TURN_COST;
 /// A source with no more than this in the backlog is not held.
 pub const HELD_BYTES_MIN: usize = BACKLOG_BYTES_MAX / 16;
 /// Replaces [`REPORTED_BYTES_MAX`] while the backlog is half full.

@@ -148,61 +148,78 @@ fn slow_read_on_the_main_thread_is_spread_over_turns_and_lets_others_pass() {
     assert!(fixture.server.wants_read(greedy.id));
 }
 
-#[test]
-fn main_thread_does_not_read_the_client_that_fills_the_backlog() {
+/// Sends this many calls from each address in turn, and returns the connections. The first burst fills the backlog.
+fn backlog_of(has_worker: bool, bursts: &[(&str, u32)]) -> (Fixture, Vec<Peer>) {
     let mut fixture = slow_flood(0).fixture;
-    let [mut greedy, unread, modest] =
-        ["a:1", "a:2", "b:1"].map(|address| fixture.connect_from(address));
-    greedy.send(&mut fixture, &unknown_calls(15_000));
-    fixture.turn();
-    assert!(!fixture.server.wants_read(unread.id) && fixture.server.wants_read(modest.id));
-}
-
-/// A server whose backlog is beyond its limit, from 40 connections of this many hosts. One further connection has sent nothing.
-fn full_backlog(hosts: usize) -> (Fixture, Peer) {
-    let mut fixture = slow_flood(0).fixture;
-    fixture.worker = Some(fixture.server.add_worker());
-    for nth in 0..40 {
-        let mut peer = fixture.connect_from(&format!("10.0.0.{}:{nth}", nth % hosts));
-        for _ in 0..1_000 + nth {
-            peer.call(&mut fixture, "/no.Such/Method", &StatusRequest {});
-        }
+    fixture.worker = has_worker.then(|| fixture.server.add_worker());
+    let mut peers = Vec::from_iter(bursts.iter().map(|it| fixture.connect_from(it.0)));
+    for (peer, (_, calls)) in peers.iter_mut().zip(bursts) {
+        peer.send(&mut fixture, &unknown_calls(*calls));
+        fixture.turn();
     }
-    let unread = fixture.connect_from("10.0.0.0:40");
-    fixture.turn();
-    (fixture, unread)
+    (fixture, peers)
+}
+
+/// Runs 30 turns, and returns which connections the server has closed.
+fn closed_soon(fixture: &mut Fixture, peers: &[Peer]) -> Vec<bool> {
+    (0..30).for_each(|_| fixture.turn());
+    Vec::from_iter(peers.iter().map(|it| fixture.endpoint().should_close(it.id)))
 }
 
 #[test]
-fn full_backlog_stops_the_reading_only_of_the_clients_that_fill_it() {
-    for hosts in [1, 4] {
-        let (mut fixture, unread) = full_backlog(hosts);
-        let mut modest = fixture.connect_from("10.0.1.1:1");
-        assert!(fixture.server.wants_events() && fixture.endpoint().wants_read(modest.id));
-        assert!(!fixture.endpoint().wants_read(unread.id));
+fn first_burst_of_slow_input_stops_nobody_but_shortens_batches() {
+    for has_worker in [false, true] {
+        let (mut fixture, mut peers) = backlog_of(has_worker, &[("a:1", 30_000), ("a:2", 0)]);
+        assert!(fixture.server.wants_events() && fixture.endpoint().wants_read(peers[1].id));
+        assert_eq!(closed_soon(&mut fixture, &peers), [false; 2]);
         let calls = (0..1_000).find(|_| {
-            modest.call(&mut fixture, RANGE, &get("a"));
-            !fixture.endpoint().wants_read(modest.id)
+            peers[1].call(&mut fixture, RANGE, &get("a"));
+            !fixture.endpoint().wants_read(peers[1].id)
         });
-        assert!(calls.is_some_and(|it| it < 200), "the batch is short, but has {calls:?}");
-        assert!((0..20_000).any(|_| {
-            fixture.turn();
-            fixture.endpoint().wants_read(unread.id)
-        }));
+        assert!(calls.is_some_and(|it| it < 200), "{calls:?}");
     }
 }
 
 #[test]
-fn full_backlog_stops_all_batches_if_many_clients_fill_it_or_the_heap_is_full() {
-    for (hosts, used_bytes) in [(40, 0), (1, 250 << 20)] {
-        let (mut fixture, _) = full_backlog(hosts);
-        fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 256 << 20, used_bytes });
-        assert!(!fixture.server.wants_events());
-        assert!((0..20_000).any(|_| {
-            fixture.turn();
-            fixture.server.wants_events()
-        }));
+fn growing_backlog_holds_its_client_and_soon_closes_the_largest_connection() {
+    for has_worker in [false, true] {
+        let bursts = [("a:1", 30_000), ("a:2", 0), ("b:1", 0), ("a:3", 2_000)];
+        let (mut fixture, peers) = backlog_of(has_worker, &bursts);
+        assert!(fixture.server.wants_events() && fixture.endpoint().wants_read(peers[2].id));
+        assert!(!fixture.endpoint().wants_read(peers[1].id));
+        (0..10).for_each(|_| fixture.turn());
+        assert!(!fixture.server.wants_events() && !fixture.endpoint().should_close(peers[0].id));
+        assert_eq!(closed_soon(&mut fixture, &peers), [true, false, false, false]);
+        assert!(fixture.endpoint().wants_read(peers[1].id));
     }
+}
+
+#[test]
+fn backlog_that_grows_far_stops_all_reading_only_briefly() {
+    for has_worker in [false, true] {
+        let bursts = [("a:1", 15_000), ("b:1", 0), ("c:1", 30_000)];
+        let (mut fixture, peers) = backlog_of(has_worker, &bursts);
+        assert!(!fixture.server.wants_events());
+        assert!(has_worker || !fixture.endpoint().wants_read(peers[1].id));
+        assert_eq!(closed_soon(&mut fixture, &peers), [false, false, true]);
+        assert!(fixture.server.wants_events() && fixture.endpoint().wants_read(peers[1].id));
+    }
+}
+
+#[test]
+fn small_excess_of_the_backlog_only_waits() {
+    let (mut fixture, peers) = backlog_of(false, &[("a:1", 30_000), ("a:2", 0), ("a:3", 200)]);
+    assert!(!fixture.endpoint().wants_read(peers[1].id));
+    assert_eq!(closed_soon(&mut fixture, &peers), [false; 3]);
+    assert!(fixture.endpoint().wants_read(peers[1].id));
+}
+
+#[test]
+fn first_burst_may_not_stay_in_the_backlog_if_the_heap_is_full() {
+    let (mut fixture, peers) = backlog_of(false, &[("a:1", 30_000)]);
+    let budget = MemoryBudget { limit_bytes: 256 << 20, used_bytes: 250 << 20 };
+    fixture.server.set_memory_budget(budget);
+    assert_eq!(closed_soon(&mut fixture, &peers), [true]);
 }
 
 #[test]

@@ -59,7 +59,9 @@ impl Connection {
 
 /// Orders connections, each with its client and its bytes. The next one has the largest product of its bytes and those that
 /// its client then holds. So neither many small connections nor many addresses put a flood behind a modest client.
-fn in_closing_order<T: Ord>(mut held: Vec<(u64, usize, T)>) -> impl Iterator<Item = (usize, T)> {
+pub(in crate::rpc) fn in_closing_order<T: Ord>(
+    mut held: Vec<(u64, usize, T)>,
+) -> impl Iterator<Item = (usize, T)> {
     held.sort_unstable();
     let mut totals = FxHashMap::<u64, usize>::default();
     let with_total = |(client, bytes, id)| {

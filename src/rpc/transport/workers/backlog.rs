@@ -3,7 +3,8 @@
 //! A worker only estimates what its batch will cost the main thread. So the main thread measures that, and keeps the events that exceed
 //! the input of a turn. Their clients then get fair shares, and a connection with many waiting events is not read.
 //!
-//! The backlog may take seconds to work off. So at its limit, only the clients that fill it are no longer read.
+//! The backlog may take seconds to work off, and a socket that has not been read may be anybody's. So reading never waits until the
+//! backlog is small. It waits only while the backlog has grown too far, and if that lasts, the largest connections are closed.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -13,6 +14,7 @@ use rustc_hash::FxHashMap;
 use super::WorkerEvent;
 use crate::h2::Event;
 use crate::rpc::scheduler::fair_queue::{FairQueue, Tier, User};
+use crate::rpc::transport::backpressure::eviction::in_closing_order;
 use crate::rpc::{ConnId, Server, limits};
 
 #[derive(Default)]
@@ -20,6 +22,11 @@ pub(crate) struct Backlog {
     queues: FxHashMap<ConnId, VecDeque<Waiting>>,
     order: FairQueue<ConnId>,
     bytes: usize,
+    /// The size that the backlog has reached before the throttle took effect. It falls with the backlog, and the backlog may not
+    /// grow beyond it or `BACKLOG_BYTES_MAX`, whichever is more.
+    ceiling_bytes: usize,
+    /// The cost of the turns since the backlog has exceeded its ceiling.
+    excess_cost: u64,
     /// The part of `bytes` of each source.
     sources: FxHashMap<User, usize>,
     pub(super) throttle: Throttle,
@@ -36,8 +43,15 @@ struct Waiting {
 pub(super) struct Throttle {
     /// Whether batches must be short, so that the backlog does not grow far beyond its limit.
     pub has_short_batches: bool,
-    /// The sources whose connections are not read.
+    /// The sources whose connections are not read, in ascending order.
     pub held: Vec<User>,
+}
+
+impl Throttle {
+    #[inline]
+    pub fn holds(&self, source: User) -> bool {
+        self.held.binary_search(&source).is_ok()
+    }
 }
 
 /// The memory of an event, without the input that the worker has counted for its batch.
@@ -76,7 +90,12 @@ impl Backlog {
     }
 
     /// Keeps the `events` of a batch that had `input_bytes`. They share those, because they refer to the input buffers.
-    pub(super) fn keep(&mut self, events: Vec<(User, ConnId, WorkerEvent)>, input_bytes: usize) {
+    pub(super) fn keep(
+        &mut self,
+        events: Vec<(User, ConnId, WorkerEvent)>,
+        input_bytes: usize,
+        was_throttled: bool,
+    ) {
         let share = input_bytes / events.len();
         for (source, id, event) in events {
             let queue = self.queues.entry(id).or_insert_with(|| {
@@ -87,6 +106,9 @@ impl Backlog {
             self.bytes += bytes;
             *self.sources.entry(source).or_default() += bytes;
             queue.push_back(Waiting { event, source, bytes });
+        }
+        if !was_throttled {
+            self.ceiling_bytes = self.ceiling_bytes.max(self.bytes);
         }
         self.update_throttle();
     }
@@ -101,32 +123,30 @@ impl Backlog {
         }
     }
 
+    fn excess_bytes(&self) -> usize {
+        self.bytes.saturating_sub(self.ceiling_bytes.max(limits::BACKLOG_BYTES_MAX))
+    }
+
     fn update_throttle(&mut self) {
-        let mut held = Vec::new();
-        if self.bytes > limits::BACKLOG_BYTES_MAX {
+        self.throttle.has_short_batches = self.bytes > limits::BACKLOG_BYTES_MAX / 2;
+        self.throttle.held.clear();
+        if self.excess_bytes() > 0 {
             let large = self.sources.iter().filter(|(_, bytes)| **bytes > limits::HELD_BYTES_MIN);
-            let mut large = Vec::from_iter(large.map(|(source, bytes)| (*bytes, *source)));
-            large.sort_unstable();
-            // Sources of equal size are held all or none, because their numbers are random.
-            let least = large.iter().nth_back(limits::HELD_SOURCES_MAX).map_or(0, |it| it.0);
-            held.extend(large.iter().filter(|it| it.0 > least).map(|it| it.1));
-            held.sort_unstable();
+            self.throttle.held.extend(large.map(|(source, _)| *source));
+            self.throttle.held.sort_unstable();
+        } else {
+            self.excess_cost = 0;
         }
-        let has_short_batches = self.bytes > limits::BACKLOG_BYTES_MAX / 2;
-        self.throttle = Throttle { has_short_batches, held };
     }
 }
 
 impl Server {
-    /// Whether the driver should pass on further batches of the I/O workers. Held sources add no more, so their part does not
-    /// count, unless the heap is full.
+    /// Whether the driver should pass on further batches of the I/O workers. Sources that are not held could keep an excess up
+    /// for good, so they too wait before any connection is closed.
     pub(crate) fn wants_events(&self) -> bool {
-        let Backlog { bytes, sources, throttle, .. } = &self.core.input_backlog;
-        let held_bytes = match self.core.node.memory_budget().is_full() {
-            true => 0,
-            false => throttle.held.iter().filter_map(|source| sources.get(source)).sum(),
-        };
-        bytes - held_bytes <= limits::BACKLOG_BYTES_MAX
+        let backlog = &self.core.input_backlog;
+        backlog.excess_bytes() <= limits::BACKLOG_EXCESS_BYTES_MAX
+            && backlog.excess_cost <= limits::BACKLOG_EXCESS_COST / 2
     }
 
     /// Whether events of the I/O workers wait. A long queue of batches would then delay modest clients.
@@ -145,8 +165,8 @@ impl Server {
         if !self.has_waiting_events() {
             return true;
         }
-        let held = &self.core.input_backlog.throttle.held;
-        let is_held = self.connections.get(id).is_some_and(|it| held.contains(&it.source()));
+        let throttle = &self.core.input_backlog.throttle;
+        let is_held = self.connections.get(id).is_some_and(|it| throttle.holds(it.source()));
         !is_held && !self.has_waiting_events_of(id) && self.wants_events()
     }
 
@@ -156,7 +176,8 @@ impl Server {
         let events = std::iter::from_fn(|| self.next_event(id));
         let events = Vec::from_iter(events.map(|event| (source, id, WorkerEvent::Event(event))));
         if !events.is_empty() {
-            self.core.input_backlog.keep(events, input_bytes);
+            let backlog = &mut self.core.input_backlog;
+            backlog.keep(events, input_bytes, backlog.throttle.has_short_batches);
         }
     }
 
@@ -165,8 +186,8 @@ impl Server {
         if !self.has_waiting_events() {
             return;
         }
-        let end = self.core.scheduler.received + limits::TURN_COST;
-        while self.core.scheduler.received < end
+        let began = self.core.scheduler.received;
+        while self.core.scheduler.received < began + limits::TURN_COST
             && let Some((user, id)) = self.core.input_backlog.order.pop()
         {
             let before = self.core.scheduler.received;
@@ -187,7 +208,43 @@ impl Server {
                 backlog.queues.insert(id, queue);
             }
         }
-        self.core.input_backlog.order.forget_idle();
+        let is_heap_full = self.core.node.memory_budget().is_full();
+        let backlog = &mut self.core.input_backlog;
+        backlog.order.forget_idle();
+        let ceiling_bytes = backlog.ceiling_bytes.min(backlog.bytes + limits::BACKLOG_BYTES_MAX);
+        backlog.ceiling_bytes = if is_heap_full { 0 } else { ceiling_bytes };
+        // The whole process may have been paused during one turn.
+        backlog.excess_cost += (self.core.scheduler.received - began).min(4 * limits::TURN_COST);
+        let cost_max = limits::BACKLOG_EXCESS_COST
+            + self.core.workers.len() as u64 * limits::WORKER_EXCESS_COST;
+        if backlog.excess_cost > cost_max {
+            self.evict_from_backlog();
+        }
         self.core.input_backlog.update_throttle();
+    }
+
+    /// Closes the largest connections, until the backlog is within its ceiling.
+    fn evict_from_backlog(&mut self) {
+        let queues = self.core.input_backlog.queues.iter();
+        let held = queues.filter_map(|(id, queue)| {
+            Some((queue.back()?.source, queue.iter().map(|it| it.bytes).sum(), *id))
+        });
+        for (bytes, id) in in_closing_order(held.collect()) {
+            let backlog = &mut self.core.input_backlog;
+            if backlog.excess_bytes() == 0 {
+                break;
+            }
+            // The empty queue stays until it is next in the order.
+            let queue = backlog.queues.insert(id, VecDeque::new());
+            queue.into_iter().flatten().for_each(|it| backlog.uncount(it.source, it.bytes));
+            if let Some(connection) = self.connections.get(id) {
+                tracing::warn!(
+                    client = connection.client.host(),
+                    bytes,
+                    "expensive requests keep other sockets from being read, so a connection of the client with the most is closed"
+                );
+                self.abort(id);
+            }
+        }
     }
 }

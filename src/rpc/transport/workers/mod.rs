@@ -42,6 +42,8 @@ pub struct WorkerEvents {
     sent_bytes: usize,
     read_jobs_done: usize,
     aborts_done: usize,
+    /// Whether some input was read while batches did not have to be short.
+    is_unthrottled: bool,
     /// During shutdown, tells the main thread how far the I/O worker thread has got with sending. The main thread sends
     /// output to the worker in numbered batches, and this is the number of the last batch that is completely written to
     /// the sockets.

@@ -91,7 +91,7 @@ impl Server {
             });
         }
         if !kept.is_empty() {
-            self.core.input_backlog.keep(kept, events.received_bytes);
+            self.core.input_backlog.keep(kept, events.received_bytes, !events.is_unthrottled);
         }
     }
 

@@ -409,13 +409,14 @@ impl Endpoint for IoWorker {
         let Some(connection) = self.connections.get(&id) else { return false };
         let is_backed_up =
             matches!(&connection.protocol, WireProtocol::Http2(h2) if !h2.wants_input());
-        let is_paused = connection.is_paused || self.throttle.held.contains(&connection.source);
+        let is_paused = connection.is_paused || self.throttle.holds(connection.source);
         !(is_backed_up || is_paused || connection.is_closing || self.is_full())
     }
 
     fn receive(&mut self, id: ConnId, mut input: Bytes, now_ms: u64) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         self.outbox.input_bytes += input.len();
+        self.outbox.events.is_unthrottled |= !self.throttle.has_short_batches;
         if let WireProtocol::Unknown(seen) = &mut connection.protocol {
             seen.extend_from_slice(&input);
             let Some(is_http2) = begins_http2(seen, connection.kind, connection.is_secure) else {
