@@ -17,7 +17,7 @@ const SMALL_CALL_BYTES: usize = 512;
 /// Unfinished headers or bodies of these sizes can take about [`READ_US`] once their last byte arrives.
 const SHORT_HEADER_BYTES: usize = 8 << 10;
 const SHORT_BODY_BYTES: usize = 64 << 10;
-const KINDS: usize = 8;
+const KINDS: usize = 9;
 /// The order remembers this many groups that have no waiting socket.
 const IDLE_GROUPS_MAX: usize = 1_024;
 
@@ -58,17 +58,17 @@ impl LastRead {
         LastRead { credit, ..self }
     }
 
-    /// One of [`KINDS`]. A probe needs only one read, so the sockets that have had none are a kind.
+    /// One of [`KINDS`]. A probe needs only one read, so the sockets that have had none are kinds of their own.
     fn kind(&self) -> usize {
-        if self.bytes == 0 {
-            return KINDS - 1;
-        }
-        if self.unfinished.header_bytes > SHORT_HEADER_BYTES {
-            return KINDS - 2;
-        }
-        let has_long_body = self.unfinished.body_bytes > SHORT_BODY_BYTES;
         // The earlier reads of a flood's socket may have been as cheap as those of a modest client.
         let is_short = self.arrived_bytes.is_some_and(|bytes| bytes <= SMALL_CALL_BYTES);
+        if self.bytes == 0 {
+            return KINDS - 1 - usize::from(is_short);
+        }
+        if self.unfinished.header_bytes > SHORT_HEADER_BYTES {
+            return KINDS - 3;
+        }
+        let has_long_body = self.unfinished.body_bytes > SHORT_BODY_BYTES;
         let size = match is_short && !has_long_body {
             true => 0,
             false => 1 + usize::from(self.bytes_per_call > SMALL_CALL_BYTES || has_long_body),
@@ -338,6 +338,19 @@ mod tests {
         let new = LastRead { at_us: 5_000, ..LastRead::default() };
         let sockets = (0..5_000).map(read).chain([new]).zip(0..).collect();
         assert!(in_reading_order::<u32>(sockets).take(2).any(|(_, at)| at == 5_000));
+    }
+
+    #[test]
+    fn probe_passes_thousands_of_new_sockets_with_long_input() {
+        let new = |at_us, arrived| LastRead {
+            client: at_us,
+            at_us,
+            arrived_bytes: Some(arrived),
+            ..LastRead::default()
+        };
+        let sockets =
+            (0..2_000).map(|at| new(at, 2_800)).chain([new(2_000, 90)]).zip(0..).collect();
+        assert!(in_reading_order::<u32>(sockets).take(2).any(|(_, at)| at == 2_000));
     }
 
     #[test]
