@@ -229,6 +229,10 @@ pub const BACKLOG_EXCESS_BYTES_MAX: usize = 1 << 20;
 pub const BACKLOG_EXCESS_COST: u64 = 16 * TURN_COST;
 /// Each I/O worker adds this, which covers the ordinary calls of its two batches that may be on their way.
 pub const WORKER_EXCESS_COST: u64 = 2 * TURN_COST;
+/// A step of the backlog is cheap up to this cost. Ordinary calls take a tenth of it.
+pub const CHEAP_STEP_COST: u64 = 50 * CALL_COST;
+/// In the order of closing, the input of a connection whose last step was cheap counts this many times less.
+pub const CHEAP_INPUT_DIVISOR: usize = 64;
 /// A source with no more than this in the backlog is not held.
 pub const HELD_BYTES_MIN: usize = BACKLOG_BYTES_MAX / 16;
 /// Replaces [`REPORTED_BYTES_MAX`] while the backlog is half full.

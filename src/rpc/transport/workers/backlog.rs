@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::WorkerEvent;
 use crate::h2::Event;
@@ -20,6 +20,8 @@ use crate::rpc::{ConnId, Server, limits};
 #[derive(Default)]
 pub(crate) struct Backlog {
     queues: FxHashMap<ConnId, VecDeque<Waiting>>,
+    /// The connections in `queues` whose last step was cheap.
+    cheap: FxHashSet<ConnId>,
     order: FairQueue<ConnId>,
     bytes: usize,
     /// The size that the backlog has reached before the throttle took effect. It falls with the backlog, and the backlog may not
@@ -123,6 +125,28 @@ impl Backlog {
         }
     }
 
+    /// Charges a step of a connection, and keeps the `rest` of its events.
+    fn end_step(&mut self, source: User, id: ConnId, rest: VecDeque<Waiting>, cost: u64) {
+        self.order.charge(source, id, cost);
+        self.cheap.remove(&id);
+        if let Some(next) = rest.front() {
+            self.order.push(next.source, id, Tier::default());
+            self.queues.insert(id, rest);
+            self.cheap.extend((cost <= limits::CHEAP_STEP_COST).then_some(id));
+        }
+    }
+
+    /// The largest connections go first. Cheap input counts far less, because one read of ordinary calls can take more memory than
+    /// the requests that hold it up.
+    fn closing_order(&self) -> Vec<ConnId> {
+        let held = self.queues.iter().filter_map(|(id, queue)| {
+            let bytes: usize = queue.iter().map(|it| it.bytes).sum();
+            let divisor = if self.cheap.contains(id) { limits::CHEAP_INPUT_DIVISOR } else { 1 };
+            Some((queue.back()?.source, bytes.div_ceil(divisor), *id))
+        });
+        in_closing_order(held.collect()).map(|(_, id)| id).collect()
+    }
+
     fn excess_bytes(&self) -> usize {
         self.bytes.saturating_sub(self.ceiling_bytes.max(limits::BACKLOG_BYTES_MAX))
     }
@@ -201,12 +225,8 @@ impl Server {
                     server.receive_worker_event(id, event);
                 }
             });
-            let backlog = &mut self.core.input_backlog;
-            backlog.order.charge(user, id, self.core.scheduler.received - before);
-            if let Some(next) = queue.front() {
-                backlog.order.push(next.source, id, Tier::default());
-                backlog.queues.insert(id, queue);
-            }
+            let cost = self.core.scheduler.received - before;
+            self.core.input_backlog.end_step(user, id, queue, cost);
         }
         let is_heap_full = self.core.node.memory_budget().is_full();
         let backlog = &mut self.core.input_backlog;
@@ -223,13 +243,9 @@ impl Server {
         self.core.input_backlog.update_throttle();
     }
 
-    /// Closes the largest connections, until the backlog is within its ceiling.
+    /// Closes connections until the backlog is within its ceiling.
     fn evict_from_backlog(&mut self) {
-        let queues = self.core.input_backlog.queues.iter();
-        let held = queues.filter_map(|(id, queue)| {
-            Some((queue.back()?.source, queue.iter().map(|it| it.bytes).sum(), *id))
-        });
-        for (bytes, id) in in_closing_order(held.collect()) {
+        for id in self.core.input_backlog.closing_order() {
             let backlog = &mut self.core.input_backlog;
             if backlog.excess_bytes() == 0 {
                 break;
@@ -240,11 +256,32 @@ impl Server {
             if let Some(connection) = self.connections.get(id) {
                 tracing::warn!(
                     client = connection.client.host(),
-                    bytes,
                     "expensive requests keep other sockets from being read, so a connection of the client with the most is closed"
                 );
                 self.abort(id);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cheap_input_is_closed_after_less_input_that_is_expensive_unless_it_is_huge() {
+        let mut backlog = Backlog::default();
+        let ids = [0, 1, 2].map(ConnId::numbered);
+        for (source, events) in [(0, 1_000), (1, 100), (2, 10_000)] {
+            let events = (0..events).map(|_| (source, ids[source as usize], WorkerEvent::Paused));
+            backlog.keep(events.collect(), 0, true);
+        }
+        assert_eq!(backlog.closing_order(), [ids[2], ids[0], ids[1]]);
+        for cost in [limits::CALL_COST, limits::TURN_COST, limits::CALL_COST] {
+            let (source, id) = backlog.order.pop().unwrap();
+            let rest = backlog.queues.remove(&id).unwrap();
+            backlog.end_step(source, id, rest, cost);
+        }
+        assert_eq!(backlog.closing_order(), [ids[2], ids[1], ids[0]]);
     }
 }
